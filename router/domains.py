@@ -69,7 +69,11 @@ class Domains:
         return self._views.reweigh([link.hop for link in links if link not in idle], now)
 
     def _sort_links(self, has_mail: Callable[[str], bool], now: float) -> tuple[set[MeasuredLink], list[Hop]]:
-        """Return the links to idle domains, and the domains that are to be forgotten."""
+        """Return the links to idle domains, and the domains that are to be forgotten.
+
+        A domain is forgotten if it has long been unused, or if there are too many. Those that are in use now, or pinned
+        by an operator, are always kept.
+        """
         needed = []
         idle = []
         expired = []

@@ -144,7 +144,10 @@ class PatternSet:
         return matching + self._find_wild(text) if self._lengths else matching
 
     def _find_wild(self, text: str) -> list[str]:
-        """Return the patterns with `*` that match a text in canonical form, the most specific first."""
+        """Return the patterns with `*` that match a text in canonical form, the most specific first.
+
+        Patterns are indexed by their literal prefix and suffix, so one look-up for each pair of lengths finds them.
+        """
         matching = []
         size = len(text)
         for start, end in self._lengths:
@@ -209,13 +212,17 @@ class RuleIndex:
                 self._filed.setdefault((place, pattern), []).append(number)
 
     def select(self, matched: Sequence[Collection[Hashable]]) -> Iterator[int]:
-        """Yield the numbers of the rules that hold, ascending. `matched` lists each property's matching patterns."""
+        """Yield the numbers of the rules whose conditions all hold, in ascending order.
+
+        `matched` has the patterns that match each property of a message, such as its sender. Only the rules that are
+        indexed under one of those patterns, or have no conditions, are checked.
+        """
         keys = [(place, pattern) for place, patterns in enumerate(matched) for pattern in patterns]
-        lists = [self._filed[key] for key in keys if key in self._filed]
-        if not lists:
+        candidate_lists = [self._filed[key] for key in keys if key in self._filed]
+        if not candidate_lists:
             yield from self._unconditional
             return
-        for number, _ in groupby(heapq.merge(self._unconditional, *lists)):
+        for number, _ in groupby(heapq.merge(self._unconditional, *candidate_lists)):
             pairs = zip(self.rules[number], matched, strict=False)
             if not any(patterns and patterns.isdisjoint(matching) for patterns, matching in pairs):
                 yield number

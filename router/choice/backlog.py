@@ -97,7 +97,10 @@ class Backlogs:
         return math.ceil(waiting_count - self.read_traffic(class_id).leaving_mps(now))
 
     def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
-        """Record how many messages of each class clients have submitted since the last call."""
+        """Update the moving average of the messages a second that clients submit in each class.
+
+        `counts` has the messages since the last call, by class id. A class whose rate has faded away is forgotten.
+        """
         elapsed_s = now - self._ingress_at if self._ingress_at is not None else 0.0
         self._ingress_at = now
         if elapsed_s <= 0:
@@ -114,7 +117,8 @@ class Backlogs:
     def advertise(self, now: float, ages_s: Mapping[str, float]) -> tuple[ClassLoad, ...]:
         """Return this node's backlogs and rates for an advertisement, sorted by class, and forget idle classes.
 
-        `ages_s` says for how long the oldest mail of some classes has waited for its turn.
+        `ages_s` says for how long the oldest mail of some classes has waited for its turn. Rates are advertised in
+        thousandths of a message a second (`mmps`).
         """
         self._traffic = {
             class_id: traffic
@@ -149,7 +153,7 @@ class Backlogs:
     # -- the cluster ---------------------------------------------------------------------------------------------------
 
     def update_peers(self, others: Iterable[NodeRecord]) -> None:
-        """Replace the loads of all other nodes."""
+        """Store the backlogs that the other nodes advertise, indexed by class. An unchanged report keeps its index."""
         before = self._peers
         self._peers = {}
         self._peer_totals = {}

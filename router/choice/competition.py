@@ -107,7 +107,10 @@ class Competition:
         return cached.demands
 
     def _list_competitors(self, destination: DestinationClass, now: float) -> list[str]:
-        """Return the ids of the classes with mail to which a class may have to give way, the largest backlog first."""
+        """Return the ids of the other classes with mail that share an exit with a class, the largest backlog first.
+
+        Less urgent classes, which have a higher priority number, are left out, because no exit is given up for them.
+        """
         competitors = []
         for class_id in self._backlogs.list_active():
             other = self._views.classes.get(class_id)
@@ -124,20 +127,20 @@ class Competition:
         the other one lacks.
         """
         class_id = view.destination.class_id
-        ours = self._list_exits_in_use(RouteQuery(class_id), view, now)
-        theirs = self._list_exits_in_use(RouteQuery(competitor), self._views.get(competitor, now), now)
-        if ours <= theirs or ours.isdisjoint(theirs):
+        our_exits = self._list_exits_in_use(RouteQuery(class_id), view, now)
+        their_exits = self._list_exits_in_use(RouteQuery(competitor), self._views.get(competitor, now), now)
+        if our_exits <= their_exits or our_exits.isdisjoint(their_exits):
             return None
         our_backlog = max(1, self._backlogs.sum_cluster(class_id, now).backlog)
         their_total = self._backlogs.sum_cluster(competitor, now)
-        our_mps = sum(map(self._views.topology.estimate_exit_mps, ours - theirs))
-        their_mps = sum(map(self._views.topology.estimate_exit_mps, theirs - ours))
+        our_mps = sum(map(self._views.topology.estimate_exit_mps, our_exits - their_exits))
+        their_mps = sum(map(self._views.topology.estimate_exit_mps, their_exits - our_exits))
         # This compares the two quotients of backlog and rate. It multiplies, because `their_mps` may be 0.
         if our_backlog * their_mps >= max(1, their_total.backlog) * our_mps:
             return None
         return Demand(
             competitor,
-            ours & theirs,
+            our_exits & their_exits,
             waits_elsewhere=self._backlogs.get_age_elsewhere_s(competitor) > DEMANDS_KEPT_S,
             is_slight=our_backlog < GAIN_MIN * their_total.backlog or our_mps < GAIN_MIN * their_total.exit_mps,
         )

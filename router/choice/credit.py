@@ -66,23 +66,26 @@ class Credits:
         class_id = query.class_id
         traffic = self._backlogs.track_traffic(class_id)
         passed_mps = traffic.passed_on[query.source].read(now)
-        free = BASE_CREDIT + passed_mps * HORIZON_S - waiting
-        count, pause_s = _round_down(free, max(passed_mps, PAUSE_RATE_MIN_MPS))
-        # The rate of a peer's mail is also low if little has come, and a long pause would keep it so.
+        room_count = BASE_CREDIT + passed_mps * HORIZON_S - waiting
+        count, pause_s = _round_down(room_count, max(passed_mps, PAUSE_RATE_MIN_MPS))
+        # `passed_mps` may be low only because the peer has sent little. So the pause ends before the exits run idle.
         pause_s = min(pause_s, self._estimate_busy_s(view, query, waiting, now))
         latencies_s = [link.latency.typical or 0.0 for link in view.exits if link.in_service]
         wait_s = self._backlogs.count_waiting(class_id) / (traffic.leaving_mps(now) + 1) + min(latencies_s, default=0.0)
         return Credit(self._backlogs.here(class_id), count, pause_s, wait_s)
 
     def _estimate_busy_s(self, view: ClassView, query: RouteQuery, waiting: int, now: float) -> float:
-        """Return how long the exits that take a peer's mail need for all waiting mail; infinity if there are none."""
+        """Return how long the exits that take a peer's mail need for all waiting mail; infinity if there are none.
+
+        `waiting` is the number of that peer's messages that wait here. Backup hosts count only if no other exit works.
+        """
         tiers = view.list_tiers_in_use(BACKUP_COST - 1)
         exits = [link for tier in tiers for link in tier.list_exits(query.trace) if link.in_service]
         exit_mps = sum(link.speed_mps(now) for link in exits if link.hop not in query.refused_by)
-        ahead = max(waiting, self._backlogs.count_waiting(query.class_id))
+        ahead_count = max(waiting, self._backlogs.count_waiting(query.class_id))
         if any(link.is_paced(now) for link in exits):  # the peer takes turns at the rate with other peers and clients
-            ahead = min(ahead, waiting * (1 + len(view.peers)))
-        return ahead / exit_mps if exit_mps else math.inf
+            ahead_count = min(ahead_count, waiting * (1 + len(view.peers)))
+        return ahead_count / exit_mps if exit_mps else math.inf
 
     # -- using credit --------------------------------------------------------------------------------------------------
 
@@ -97,10 +100,11 @@ class Credits:
         return traffic.read_credit(link.hop.name, query.urgent, diverted).count_left(now)
 
     def _would_only_swap(self, link: MeasuredLink, class_id: str, now: float) -> bool:
-        """Return True if a peer has a backlog of its own, and this node is more than half as quick.
+        """Return True if sending mail to a peer gains nothing, because it has a backlog and is not twice as quick.
 
-        Two such nodes would only exchange their mail. Their deliveries are compared, and then their deliveries plus
-        transfers. If only the peer's transfers counted, the exchange itself would make each seem quicker to the other.
+        Two such nodes would only exchange their mail. The rates of deliveries are compared, and then those of
+        deliveries plus transfers. Transfers count on both sides, or the exchange itself would make each node seem
+        quicker to the other. The peer advertises its rates in thousandths of a message a second.
         """
         there = self._backlogs.there(link.hop.name, class_id)
         leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
@@ -167,7 +171,8 @@ class Credits:
     def _estimate_allowance(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Allowance:
         """Estimate how many more messages a peer of release 0.1.0 can take, which reports only its backlog.
 
-        The rate at which it has accepted this node's mail counts too, because its advertised rate lags behind.
+        The peer may hold two messages, plus as many as it can pass on soon. `accepted_mps`, the rate at which it has
+        accepted this node's mail, counts too, because its advertised rate lags behind.
         """
         mps, latency_s = self._topology.estimate_speed(hop.name, class_id)
         horizon_s = min(HORIZON_S + latency_s, inflight_limit.estimate_time_left_s(self._backlogs, class_id, now))

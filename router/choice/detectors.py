@@ -214,7 +214,10 @@ def _describe_block(site: Site) -> Bar:
 
 
 def _list_declined_bars(case: Case) -> dict[Hop, Bar]:
-    """Bar the exits that have refused a message for good, unless a reload or a sink has left it no other hop."""
+    """Keep a message from the exits that have refused it for good, unless it has no other hop at all.
+
+    A reload or a routing plugin may have taken its other hops away. It is then offered to the same exits again.
+    """
     hops = ways.list_route_exits(case.view).union(case.query.named)
     has_others = case.chooser is Chooser.FALLBACK or not hops.issubset(case.query.declined_by)
     return dict.fromkeys(case.query.declined_by, Bar(gate.DECLINED)) if has_others else {}
@@ -234,7 +237,9 @@ def _list_size_bars(case: Case) -> dict[Hop, Bar]:
 def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | None:
     """Return why an exit's quota keeps a message from it now, or None. Other nodes share that quota.
 
-    Urgent mail is also kept from a smart host that refuses everything for its rate, so that it may use a backup host.
+    Even with quota left, the message may have to wait: for this node's turn if the remainder is too small to divide, or
+    else until gossip has confirmed how much the nodes have used. Urgent mail is also kept from a smart host that
+    refuses everything for its rate, so that it may use a backup host.
     """
     limiter = link.limiter
     if limiter is None or not link.in_service:
@@ -256,7 +261,9 @@ def _find_limit_bar(link: MeasuredLink, query: RouteQuery, now: float) -> Bar | 
 def _name_chooser(query: RouteQuery, view: ClassView, now: float) -> Chooser:
     """Return who decides a message's next hop, which determines the restrictions that are waived for it.
 
-    `DOUBT` means that a hop may already have the message, and `HAND_OVER` that this node is being drained.
+    `DOUBT` means that a hop may already have the message, and `HAND_OVER` that this node is being drained. Hops in
+    `query.named` come from an operator or a routing plugin. If only the view names hops, they are the fallback hosts of
+    direct delivery.
     """
     if query.prefer is not None:
         return Chooser.DOUBT
@@ -286,9 +293,10 @@ def _add(case: Case, bars: Mapping[Hop, Bar]) -> None:
 def _has_exit_beside(case: Case, bars: Mapping[Hop, Bar]) -> bool:
     """Return True if a message would still have a working way out if the hops in `bars` were closed to it too.
 
-    When the bars are only for hangs, an old message does not count rate-limited hosts: it had better test the hung one.
+    If the hops are closed only because they hang, rate-limited hosts are no way out for an old message, which should
+    test a hung hop instead of waiting longer. Obstacles that end in a moment (`gate.PASSING`) are ignored.
     """
-    hopeless = {hop for hop, bar in bars.items() if bar.reason.at_every_node or hop in case.view.hanging}
+    useless_hops = {hop for hop, bar in bars.items() if bar.reason.at_every_node or hop in case.view.hanging}
     if case.query.age_s > RATE_WAIT_MAX_S and all(bar.reason in (gate.HANGS, gate.LINK_HANGS) for bar in bars.values()):
-        hopeless |= {link.hop for link in case.view.exits if link.is_paced(case.now)}
-    return any(way.works(gate.PASSING) and way.avoids(hopeless, bars) for way in ways.list_ways(case))
+        useless_hops |= {link.hop for link in case.view.exits if link.is_paced(case.now)}
+    return any(way.works(gate.PASSING) and way.avoids(useless_hops, bars) for way in ways.list_ways(case))

@@ -43,7 +43,8 @@ class DirectDelivery:
     def blame_site(self, case: Case, answer: NoHop) -> NoHop:
         """Return why a message waits whose MX hosts (its site) take no attempt now, and queue its domain for them.
 
-        If the hop was prescribed for the message, the earlier reason `answer` stands, unless that is a back-off.
+        `answer` is the reason that was found so far. It is kept if the router may not choose the hop, as under an
+        operator's pin, unless it says only that the message is backing off.
         """
         link = case.view.mx_link
         assert link is not None
@@ -124,7 +125,11 @@ class DirectDelivery:
 
 
 def find_partner(node_id: str, nodes: Sequence[NodeRecord], policy: RoutePolicy) -> str:
-    """Return the id of the node that takes the mail which MX hosts refuse from `node_id`, or an empty string."""
+    """Return the id of the node that takes the mail which MX hosts refuse from `node_id`, or an empty string.
+
+    That is the next node, in the circular order of node ids, that delivers directly from other IP addresses and may
+    carry the mail.
+    """
     delivering = {str(node.node_id): node.info for node in nodes if node.info.direct_mx}
     if node_id not in delivering:
         return ""
@@ -148,7 +153,10 @@ def _list_sources(info: NodeInfo) -> set[str]:
 
 
 def _choose_fallback(case: Case) -> Choice | None:
-    """Choose the cheapest fallback host that is free, and among equal ones the next in turn. None if all are out."""
+    """Choose the cheapest free fallback host, balancing the load among hosts of equal cost.
+
+    If none is free but one is merely busy, the message waits for it. Return None if no host is worth waiting for.
+    """
     bars = {link: gate.check(case, link) for link in case.view.named}
     if free := [link for link, bar in bars.items() if bar is None]:
         return Selected(min(free, key=lambda link: (link.terms.cost, link.compute_score(case.now))), Rule.TO_FALLBACK)

@@ -40,7 +40,8 @@ With a higher value, a slow cheap host is idle for longer at the end of a burst.
 def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: float) -> float:
     """Return how many more messages an exit may have in flight: as many as it can finish within a time horizon.
 
-    This keeps mail from piling up at a slow exit while others are idle. The result is infinite if no limit applies.
+    This keeps mail from piling up at a slow exit while others are idle. The result is infinite if no limit applies. The
+    horizon shrinks as the cluster nears the end of its backlog, so that all exits finish together.
     """
     if not _is_limited(link, view):
         return math.inf
@@ -55,7 +56,8 @@ def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: 
 def _is_limited(link: MeasuredLink, view: ClassView) -> bool:
     """Return True if an exit's mail in flight is to be limited, because mail held back may find a quicker exit.
 
-    A node without peers limits only a slow exit, and only if it has another one of the same cost.
+    That needs at least two exits that do not hang. A node without peers limits only a slow exit, and only if it has
+    another one of the same cost.
     """
     if len(view.destination.exits) - len(view.hanging) < 2:
         return False
@@ -91,7 +93,10 @@ def compute_horizon_s(link: MeasuredLink) -> float:
 
 
 def estimate_time_left_s(backlogs: Backlogs, class_id: str, now: float) -> float:
-    """Return the time within which an exit must finish its mail of a class, so as not to be the last one."""
+    """Return the time within which an exit must finish its mail of a class, so as not to be the last one.
+
+    That is a little less than the whole cluster needs for its backlog at its present rate.
+    """
     total = backlogs.sum_cluster(class_id, now)
     if not total.exit_mps:
         return HORIZON_MAX_S

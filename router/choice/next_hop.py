@@ -81,8 +81,9 @@ class NextHopChooser:
     def has_alternative(self, case: Case, refusing: Hop) -> bool:
         """Return True if a message that the exit `refusing` has just refused could be offered to another one now.
 
-        If the refusal is about this node's address, the same exit counts at another node. If it is about the size, only
-        an exit counts that is known to take it.
+        An exit counts even if it is busy, hangs or is at a limit, because waiting for it is better than a bounce. If
+        the refusal is about this node's IP address, the same exit counts at another node. If it is about the size, an
+        exit counts only if it is known to take that size.
         """
         query = case.query
         view = case.view
@@ -90,12 +91,12 @@ class NextHopChooser:
             return True
         if refusing.kind is MX and not view.named:
             return self._direct.has_partner(case)
-        found = (
+        open_ways = (
             way for way in ways.list_ways(case, (*ways.AT_ONCE, Rule.SECOND_OPINION)) if way.is_open(BEFORE_BOUNCE)
         )
         if query.about is About.SIZE:
-            return any(way.link.terms.size_bytes_max > query.size_bytes for way in found)
-        return any(found)
+            return any(way.link.terms.size_bytes_max > query.size_bytes for way in open_ways)
+        return any(open_ways)
 
     def count_allowed(self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float) -> float:
         """Return how many more messages a hop may get, whatever its free slots. The result may be infinite."""
@@ -106,7 +107,11 @@ class NextHopChooser:
     # -- steps for messages whose hop is prescribed --------------------------------------------------------------------
 
     def _repeat_transfer_in_doubt(self, case: Case) -> Choice | None:
-        """Send a message only to the hop that may have it already, because the reply to its final dot was lost."""
+        """Send a message only to the hop that may have it already, because the reply to its final dot was lost.
+
+        Any other hop could deliver a duplicate. So the message waits while that hop is unavailable, or is missing from
+        the hops that a plugin or an operator has named. Return None if no reply was lost.
+        """
         hop = case.query.prefer
         if hop is None:
             return None
@@ -117,7 +122,10 @@ class NextHopChooser:
         return Selected(link, Rule.IN_DOUBT)
 
     def _follow_pin(self, case: Case) -> Choice | None:
-        """Send the mail of a pinned class to the pinned hop or let it wait, but never send it to a node twice."""
+        """Obey an operator's order (pin) to send all mail of a class to one hop. Return None if there is no pin.
+
+        The message waits if that hop is unavailable, or is a node that the message has already visited.
+        """
         pin = case.view.pin
         if pin is None or case.now >= pin.until:
             return None
@@ -184,7 +192,10 @@ class NextHopChooser:
     # -- steps for ordinary mail ---------------------------------------------------------------------------------------
 
     def _serve_shares(self, case: Case) -> Selected | None:
-        """Send a message to a smart host that has had less than its share, or towards it, if that is possible now."""
+        """Choose a smart host that has had less mail than the share that the operator has promised it, or None.
+
+        Without a usable link to that host, a peer that leads there is chosen. No message waits for the sake of a share.
+        """
         if not case.view.shares or case.query.peers_only:
             return None
         for hop in self._shares.list_due(case.view):
@@ -224,7 +235,8 @@ class NextHopChooser:
     def _is_overflow(self, case: Case, tier: Tier) -> bool:
         """Return True if a message uses a tier (exits of equal cost) although a cheaper one works and is only busy.
 
-        This node may have found that, or the previous one, which then says in its transfer what cost it allows.
+        Either the message has found the cheaper tier busy here (`case.may_wait`), or the previous node has done so and
+        has allowed this tier's cost in its transfer.
         """
         if not tier.cost or (tier.is_backup and case.is_sent_to_backup):
             return False
@@ -237,7 +249,11 @@ class NextHopChooser:
     # -- steps for mail that the tiers in use have not taken -----------------------------------------------------------
 
     def _hand_over(self, case: Case) -> Selected | None:
-        """Choose a peer with a dearer exit for the mail of a draining node, if no peer leads to a cheap exit."""
+        """Choose a peer with a dearer exit for the mail of a draining node, if no peer leads to a cheap exit.
+
+        Only the cost tiers that the message has not tried yet are searched, and never backup hosts. If a peer on a
+        cheaper path is merely busy, the result is None, so that the message waits for that peer.
+        """
         if not case.must_hand_over:
             return None
         for tier in case.view.tiers[len(case.tried_tiers) :]:
@@ -248,7 +264,11 @@ class NextHopChooser:
         return None
 
     def _ask_second_opinion(self, case: Case) -> Selected | None:
-        """Send a message that no exit here takes, for a refusal or a quota, to the nearest peer with another exit."""
+        """Send a message that no exit here takes, for a refusal or a quota, to the nearest peer with another exit.
+
+        `case.futile` has the exits that would not take the message. Return None if there are none, or if the message
+        can still wait for a hop that is merely busy.
+        """
         if case.may_wait or not case.futile or case.query.peers_only:
             return None
         if any(ways.may_wait_for(case, link) for link in case.view.exits):

@@ -18,7 +18,11 @@ DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_P
 
 
 def explain_wait(case: Case) -> NoHop:
-    """Return why a message waits for which routing has found no hop, judging by the hops that it was offered to."""
+    """Return why a message waits for which routing has found no hop, judging by the hops that it was offered to.
+
+    `case.bars` has the hops that are closed to this message. Any other hop was merely busy: it had no free connection,
+    or it is a peer whose flow control has granted no credit.
+    """
     exits = case.busy_exits
     if any(link.hop not in case.bars for link in exits):
         return NoHop(Obstacle.NO_SLOT)
@@ -36,12 +40,14 @@ def explain_wait(case: Case) -> NoHop:
 
 def _explain_dead_end(case: Case) -> NoHop:
     """Return why a message waits that has found neither an exit nor a path, not even a busy one."""
+    # A node that has just started may yet hear of an exit by gossip.
     if case.may_wait and not case.query.peers_only:
         return NoHop(Obstacle.NO_SLOT)
     if not case.view.has_path():
         return _explain_no_path(case.view)
     if not case.may_transfer:
         return NoHop(Obstacle.TOO_MANY_HOPS)
+    # Paths exist, but they end at exits that would not take the message, or lead back to nodes that it has visited.
     return NoHop(Obstacle.BACKING_OFF if case.futile else Obstacle.EVERY_PATH_BACK)
 
 
@@ -55,7 +61,11 @@ def _explain_no_path(view: ClassView) -> NoHop:
 
 
 def find_pin_obstacle(case: Case, link: MeasuredLink) -> Obstacle | None:
-    """Return why a message cannot take the usable link to which its class is pinned, or None if it can."""
+    """Return why a message cannot take the link to which an operator has pinned its class, or None if it can.
+
+    The link must be usable. A peer must also have a rank, which means that it reaches an exit, and must not have had
+    the message before.
+    """
     query = case.query
     if not link.is_exit:
         if link.hop.name not in case.view.compute_ranks():
@@ -88,12 +98,13 @@ def find_obstacle_at_objecting_exit(case: Case, link: MeasuredLink) -> NoHop | N
 
 
 def blame_limits(case: Case, answer: NoHop) -> NoHop:
-    """Return the rate or the quota if that is why no exit is free for a message; otherwise `answer`."""
+    """Replace the general reason for waiting in `answer` with an exit's rate limit or quota, if that is the cause."""
     reason = answer.reason
     if reason is WaitReason.NO_CREDIT and any(
         link.is_on_standby and not link.breaker.fault for link in case.view.exits
     ):
-        return NoHop(Obstacle.OVER_RATE)  # the direct user takes only the mail for its next turns
+        # A peer sends to the limited host for this node, and accepts only as much mail as the host's rate lets pass.
+        return NoHop(Obstacle.OVER_RATE)
     if case.query.peers_only or reason not in (WaitReason.NO_SLOT, WaitReason.BACKING_OFF):
         return answer
     for link in case.view.exits:
@@ -105,7 +116,7 @@ def blame_limits(case: Case, answer: NoHop) -> NoHop:
 
 
 def _is_paced(case: Case, link: MeasuredLink) -> bool:
-    """Return True if only its limiter keeps a message from an exit, and will let it pass soon."""
+    """Return True if only a rate limit or a quota keeps a message from an exit, and will let it pass soon."""
     limiter = link.limiter
     if limiter is None or not link.in_service:
         return False

@@ -68,7 +68,7 @@ class TrackedBacklog:
         """Record that `count` messages wait, each of which may wait for `allowed_s`.
 
         Messages that join at about the same time form one cohort, so that waits can be estimated without a record of
-        each message.
+        each message. A cohort has left when `left_count`, the total of departures, reaches its `done_after`.
         """
         self.seen_at = now
         cohorts = self.cohorts
@@ -82,7 +82,10 @@ class TrackedBacklog:
             cohorts.append(Cohort(now, self.left_count, done_after))
 
     def note_left(self, count: int) -> None:
-        """Record that attempts have begun for `count` messages."""
+        """Take `count` messages off the front of the backlog, because their attempts have begun.
+
+        A cohort, which is a group of messages that joined together, is dropped when its last message has left.
+        """
         self.left_count += count
         while self.cohorts and self.cohorts[0].done_after <= self.left_count:
             self.cohorts.popleft()
@@ -96,7 +99,9 @@ class TrackedBacklog:
     def estimate_wait_s(self, allowed_s: float, now: float) -> float:
         """Return the longest time that a message will have waited when it leaves.
 
-        The longer mail may wait, the further ahead this looks, and the longer it first watches the pace.
+        Each cohort (messages that joined together) is assumed to move up at the rate seen since the oldest one joined.
+        While the backlog is too young to show a rate, its age is returned. A longer permitted wait, `allowed_s`, needs
+        a longer forecast, so the rate is then observed for longer.
         """
         age_s = self.compute_age_s(now)
         if age_s < max(SETTLE_S, math.sqrt(allowed_s) / 2):
@@ -116,7 +121,7 @@ class TrackedBacklog:
             return 0
         self.late_since = min(self.late_since, now)
         self.late_at = now
-        # A quick tier ends the lateness again and again, so mail that has in fact waited too long needs no such proof.
+        # A quick tier keeps resetting `late_since`, so the time by which the oldest message is overdue adds tiers too.
         by_lateness = (now - self.late_since) / SETTLE_S
         by_age = (self.compute_age_s(now) - allowed_s) / OVERDUE_STEP_S
         return 1 + int(max(by_lateness, by_age))

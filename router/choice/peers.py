@@ -62,6 +62,7 @@ class PeerChooser:
         """
         if own_exit is not None and own_exit.stalled:
             own_exit = None
+        # A link's weight is its length as a path, and no path through a peer is shorter than `PATH_LENGTH_MIN`.
         if own_exit is not None and own_exit.weight(case.now) <= PATH_LENGTH_MIN:
             return None
         paths, rule = self.select_ways(case, tier)
@@ -78,7 +79,8 @@ class PeerChooser:
     def _waits_for_same_rate(self, case: Case, path: Way) -> bool:
         """Return True if a host's rate holds a message back here, and would do so at the end of a path too.
 
-        The rate may be one for each address. So mail may move once, to a peer at which far less of it waits.
+        The host may limit each IP address separately. So the result is False for a message that has not been at another
+        node yet, if at most half as much mail waits at the peer as here.
         """
         link = next((link for link in case.view.exits if link.hop == path.exit), None)
         if link is None or not link.is_paced(case.now):
@@ -93,6 +95,8 @@ class PeerChooser:
         """Return the best peer that leads to one particular exit, unless the message has been at this node before."""
         if self._node_id in case.query.trace:
             return None
+        # `Rule.DETOUR` selects the shortest paths that avoid the nodes which the message has visited. A path is futile
+        # if its exit would not take the message from any node.
         paths = [way for way in ways.list_ways(case, [Rule.DETOUR]) if way.exit == exit_hop and not way.is_futile]
         return self._choose_shortest(case, paths, math.inf)
 
@@ -122,6 +126,7 @@ class PeerChooser:
             if gate.check(case, link) is not None:
                 continue
             wait_s = traffic.read_credit(link.hop.name, query.urgent).estimate_wait_s(case.now)
+            # The wait is converted to a length and rounded down, so that peers with similar waits count as equal.
             length = path_length + wait_s / WAIT_UNIT_S // WEIGHT_STEP * WEIGHT_STEP
             sent = link.count_recently_sent(case.now)
             if (length, sent) < (best_length, best_sent) and self._has_credit(case, link):
@@ -134,7 +139,8 @@ class PeerChooser:
         """Return the length below which a path is better than this node's own exits.
 
         That is the length of `own_exit`, if one is free. Otherwise it is the wait for the busy exits, in which each
-        `DISTANCE_UNIT_S` counts as one transfer.
+        `DISTANCE_UNIT_S` counts as one transfer. The result is infinite, so that any path wins, if that wait is long or
+        this node is draining.
         """
         if own_exit is not None:
             return own_exit.weight(case.now)
@@ -154,9 +160,10 @@ class PeerChooser:
     # -- the paths that a message may take -----------------------------------------------------------------------------
 
     def select_ways(self, case: Case, tier: Tier) -> tuple[Sequence[Way], Rule]:
-        """Return the paths to a tier that a message may take when they are free, and the rule that allows them.
+        """Return the paths through peers by which a message may reach a tier (exits of equal cost), and their kind.
 
-        They are the paths of the first rule that applies and has any which lead to an exit of use to the message.
+        The kinds (`Rule`), such as shortest path or detour, are tried in order, and the first that has a useful path
+        wins. A path may be busy, but not futile: its exit must not be closed to the message at every node.
         """
         for rule in self._list_rules(case, tier):
             paths = [way for way in ways.list_ways(case, [rule], [tier]) if way.link.in_service and not way.is_futile]
@@ -193,7 +200,10 @@ class PeerChooser:
     # -- second opinions -----------------------------------------------------------------------------------------------
 
     def choose_second_opinion(self, case: Case) -> Selected | None:
-        """Return the nearest free peer with an exit that has not refused a message. Others join `case.busy_peers`."""
+        """Choose the nearest free peer with an exit that may accept a message which was refused here, or None.
+
+        All peers with such an exit are added to `case.busy_peers`, so that the message can wait for them.
+        """
         unbarred = {way.link for way in ways.list_ways(case, [Rule.SECOND_OPINION]) if not way.bars}
         peers = [link for link in case.view.peers if link in unbarred and link.in_service]
         case.busy_peers += peers
@@ -207,8 +217,8 @@ class PeerChooser:
 def _has_own_exit(case: Case, tier: Tier) -> bool:
     """Return True if a message can wait for an exit of this node instead of taking a detour to a tier.
 
-    An exit of a more expensive tier counts too, unless it is a backup for which the message was not sent here. The
-    previous node may know of a fault that gossip has not brought yet.
+    A more expensive exit counts too. A backup host counts for a cheaper tier only if the previous node has sent the
+    message here for a backup, because that node may know of a fault that gossip has not reported yet.
     """
     if case.must_hand_over:
         return False

@@ -91,7 +91,7 @@ class Standby:
         self._is_any_on_standby = False
 
     def configure(self, table: RouteTable, exits: Sequence[ExitHop]) -> None:
-        """Replace the routes and the exits."""
+        """Remember which smart hosts are on the network and which routes use each, and have their links reviewed."""
         self._hosts = [exit_hop.hop for exit_hop in exits if exit_hop.server]
         self._rules = {}
         for rule in table.rules:
@@ -210,7 +210,11 @@ class Standby:
         return self._order_members(own, hop, reports)[:count]
 
     def _name_sole_user(self, link: MeasuredLink, reports: Mapping[str, LinkState], now: float) -> list[str]:
-        """Return the other member that sends for all at a host's rate, if the path through it works well."""
+        """Return, as a list of one, the member that sends all the cluster's mail to a host whose rate is used up.
+
+        The list is empty if there is no such peer, or if the path through it is unreliable. It is also empty just after
+        this node's own link has come back into use, so that the peer first hears how the host treats that link.
+        """
         user = self._limits.find_sole_user(link.hop, now)
         if user is None or user not in reports or now < link.breaker.trial_at + REPORT_S:
             return []
@@ -227,7 +231,7 @@ class Standby:
         They are this node and the members that can relay mail to the host. Members that take no part in this election
         come first, because they connect in any case.
         """
-        fixed = []
+        always_connecting = []
         machines: dict[str, str] = {}
         for node in self._others:
             report = reports.get(node.node_id)
@@ -236,10 +240,10 @@ class Standby:
             if hop.id in node.info.accounts:
                 machines[node.node_id] = name_machine(node)
             elif report is not None:
-                fixed.append(node.node_id)
+                always_connecting.append(node.node_id)
         if refuses_transit(own.info):
-            return [*fixed, *rank_users(hop.id, machines), self._node_id]
-        return [*fixed, *rank_users(hop.id, machines | {self._node_id: name_machine(own)})]
+            return [*always_connecting, *rank_users(hop.id, machines), self._node_id]
+        return [*always_connecting, *rank_users(hop.id, machines | {self._node_id: name_machine(own)})]
 
     def _passes_on(self, rule: RouteRule, link: MeasuredLink, users: Collection[str], now: float) -> bool:
         """Return True if a route does not need this node's own link to a host.
@@ -262,7 +266,8 @@ class Standby:
 def needs_own_link(case: Case, link: MeasuredLink, reason: WaitReason) -> bool:
     """Return True if a waiting message needs this node's standby link, as no other member can send it to the exit.
 
-    One that has just failed at a member is given time to try again.
+    A message that must be retried at one exit (`stay_at`) needs the link to that exit. A message that is backing off
+    after a failure needs the link only when it is overdue, so that it can first try the other member again.
     """
     query = case.query
     if query.peers_only or ways.find_own_way(case, link).bars:

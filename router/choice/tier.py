@@ -123,7 +123,8 @@ class Tier:
     def list_paths(self, trace: Trace, *, detours: bool = False) -> Sequence[PeerPath]:
         """Return the paths for a message that has visited the nodes in `trace`, the shortest first.
 
-        What those nodes could have reached themselves is left out, unless `detours` are wanted.
+        No path returns to those nodes. Without `detours`, the paths also avoid the nodes to which they have good links,
+        and the exits that all these nodes serve, because the message could have gone there in fewer transfers.
         """
         key = trace, detours and bool(trace)
         if key not in self._paths:
@@ -132,12 +133,15 @@ class Tier:
             if detours:
                 self._paths[key] = self._search_paths(avoided=frozenset(trace), feeders=frozenset())
             else:
-                behind = list_within_reach(self.network.topology, trace)
-                self._paths[key] = self._search_paths(avoided=behind, feeders=behind - self.excluded_relays)
+                within_reach = list_within_reach(self.network.topology, trace)
+                self._paths[key] = self._search_paths(avoided=within_reach, feeders=within_reach - self.excluded_relays)
         return self._paths[key]
 
     def list_ways(self, rule: Rule, trace: Trace) -> Sequence[Way]:
-        """Return the ways through peers that a rule allows a message which has visited some nodes, shortest first."""
+        """Return pairs of a peer and an exit to which it leads, the shortest path first. The result is cached.
+
+        `rule` selects the kind of path, such as a detour. `trace` has the nodes that the message has visited.
+        """
         if (rule, trace) not in self._ways:
             if len(self._ways) >= TRACES_MAX:
                 self._ways.clear()
@@ -198,7 +202,7 @@ class Tier:
         fed = {arc.hop for arc in self.remote_arcs if arc.origin in feeders and not arc.full}
         spread = self.hops if self.draining else {link.hop for link in self.exits if link.is_on_standby}
         arcs = [] if self.draining else [arc for arc in self.own_arcs if arc.hop.kind is not MX]
-        # If all links to an exit count as full, the mail takes all of them.
+        # The path search adds paths until one is not saturated, so marking all links as full makes it use them all.
         arcs += [replace(arc, full=True) if arc.hop in spread else arc for arc in self.remote_arcs]
         arcs_by_exit: dict[Hop, list[Arc]] = {}
         for arc in arcs:
@@ -211,7 +215,8 @@ class Tier:
     def list_exits(self, trace: Trace, *, overflowed: bool = False) -> tuple[MeasuredLink, ...]:
         """Return this node's exits for a message from a peer: those to which that peer has no shorter free path.
 
-        If none of these is usable, all exits are returned, unless the message has `overflowed` from this tier.
+        The peer is the last node in `trace`. If none of these exits is usable, all are returned, unless the message has
+        `overflowed`, which means that the peer has sent it here for more expensive exits.
         """
         if not trace:
             return self.exits
@@ -224,7 +229,8 @@ class Tier:
     def _list_unfed_exits(self, previous: str) -> tuple[MeasuredLink, ...]:
         """Return this node's exits without those to which the node `previous` has a shorter path.
 
-        Of two equal paths, the one through the node with the lower node id counts as shorter, so that both agree.
+        That node can supply those exits without this one, unless the other link to the exit is saturated (full). Of two
+        equal paths, the one through the lower node id counts as shorter, so that all nodes agree.
         """
         node_id = self.network.node_id
         lengths = measure_next_lengths(self.network.topology, previous, self.excluded_relays)

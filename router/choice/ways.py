@@ -64,7 +64,11 @@ def may_wait_for(case: Case, link: MeasuredLink) -> bool:
 
 
 def list_refusing(case: Case) -> tuple[str, ...]:
-    """Return the names of the smart hosts that refuse a message, whichever node offers it."""
+    """Return the names of the smart hosts that refuse a message, whichever node offers it.
+
+    `case.futile` also has exits that only hang or lack quota, which do not count. Nor does a refusal of this node's IP
+    address.
+    """
     if not case.futile:
         return ()
     hops = {hop for hop in case.futile if case.is_barred(hop, *gate.OF_REFUSALS)}
@@ -98,6 +102,7 @@ def _add_bars(case: Case, way: Way, *, judges_exit: bool) -> Way:
         return way
     hop = way.link.hop
     bars = list(case.bars.get(hop, ()))
+    # A refusal closes the first hop only while the message is backing off from it.
     is_refused = hop in query.refused_by and hop in query.avoid
     if judges_exit:
         bars += [bar for bar in case.bars.get(way.exit, ()) if bar.reason.at_every_node]

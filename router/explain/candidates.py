@@ -53,7 +53,11 @@ class Candidates:
         return sorted((self._build(link, shares.get(link.hop, 0.0), rank_here) for link in shown), key=_get_order)
 
     def _plan_shares(self) -> dict[Hop, float]:
-        """Return the part of the mail that each exit is meant to get: by its weight, but at least its `share`."""
+        """Return the fraction of the mail that each exit is meant to get, for the routing table.
+
+        An exit gets the `share` that the operator has promised it if its weight would give it less. The other exits
+        divide the rest by their weights.
+        """
         weights = self._weigh_exits()
         total = sum(weights.values())
         exits = self._select_open(self.decided.case.view.exits)
@@ -78,7 +82,7 @@ class Candidates:
         return {link.hop: link.compute_balance_weight(now) for link in links}
 
     def _select_open(self, exits: Iterable[MeasuredLink]) -> list[MeasuredLink]:
-        """Return the exits that take ordinary mail. One that refuses it may be in a tier, to get a test message."""
+        """Return the exits that take ordinary mail: they are usable, have quota, do not hang and are not suspended."""
         class_id = self.decided.case.query.class_id
         usable = [link for link in exits if link.usable and not link.is_out_of_quota]
         usable = [link for link in usable if not self.decided.case.is_barred(link.hop, *OF_HANGS)]
@@ -93,15 +97,15 @@ class Candidates:
         view = case.view
         now = case.now
         class_id = case.query.class_id
-        allowed = self.chooser.count_allowed(link, case.query, view, now)
-        finding = judge(self.decided, link, allowed)
+        allowed_count = self.chooser.count_allowed(link, case.query, view, now)
+        finding = judge(self.decided, link, allowed_count)
         is_of_use = link.hop in self.decided.paths or link in view.exits
         relay = None if link.is_exit else self.relays.get(link.hop.name)
         return Candidate(
             hop=link.hop,
             label=link.label,
             verdict=finding.verdict,
-            room=max(0, int(min(allowed, link.free_slots(now)))) if is_of_use else 0,
+            room=max(0, int(min(allowed_count, link.free_slots(now)))) if is_of_use else 0,
             backlog_here=self.backlogs.here(class_id),
             backlog_there=0 if link.is_exit else self.backlogs.there(link.hop.name, class_id).backlog_count,
             backlog_age_s=relay.load_age_s if relay is not None else None,

@@ -52,21 +52,22 @@ class Conditions:
     def judge(self, link: MeasuredLink, now: float, class_id: str = "") -> Condition:
         """Return the condition of a next hop for the mail of a class, or for all mail if `class_id` is empty.
 
-        Of several causes, the one that an operator must deal with first is returned.
+        Of several causes, the one that an operator must deal with first is returned. A suspension is shown only while
+        it is still current, which it is not if another node has since succeeded with the same class of mail.
         """
-        own = self.judge_link(link, now)
-        if not link.is_exit or link.breaker.fault or own.state is HopState.DRAINING:
-            return own
+        condition = self.judge_link(link, now)
+        if not link.is_exit or link.breaker.fault or condition.state is HopState.DRAINING:
+            return condition
         if link.hop in self.views.set_aside:
             return Condition(HopState.SET_ASIDE, SET_ASIDE_REASON)
         for name, run in self._list_suspensions(link, now, class_id):
             proof = Proof(link.hop, Scope.CLASS, group_class(name))
-            own = self._weigh(Condition(HopState.REFUSING, str(run.cause), run), proof, run.seen_at, own)
-            if own.suspension is not None:
-                return own
-        if own.state is not HopState.REFUSING and link.limiter is not None and link.limiter.is_out_of_quota:
+            condition = self._weigh(Condition(HopState.REFUSING, str(run.cause), run), proof, run.seen_at, condition)
+            if condition.suspension is not None:
+                return condition
+        if condition.state is not HopState.REFUSING and link.limiter is not None and link.limiter.is_out_of_quota:
             return Condition(HopState.OUT_OF_QUOTA, link.limiter.explain(now))
-        return own
+        return condition
 
     def judge_alone(self, link: MeasuredLink, now: float, class_id: str = "") -> Condition:
         """Judge as the router does, for which a failure holds until this node's own mail succeeds."""
@@ -75,7 +76,8 @@ class Conditions:
     def judge_link(self, link: MeasuredLink, now: float) -> Condition:
         """Return a hop's state for operators, judging only by its link: drained, down, deferring mail or hanging.
 
-        A hop stays down until a retry has succeeded.
+        A hop stays down until a retry has succeeded. A short silence is not shown as a hang, and a fault is left out if
+        it is old or other nodes have disproved it.
         """
         breaker = link.breaker
         if breaker.state is HopState.DRAINING:
@@ -115,7 +117,10 @@ class Conditions:
         return otherwise
 
     def _list_suspensions(self, link: MeasuredLink, now: float, class_id: str) -> Iterator[tuple[str, Run]]:
-        """Yield the suspension of an exit for a class, or those for any class that are not outdated."""
+        """Yield each class for which an exit is suspended, with the series of refusals (`Run`) that is the cause.
+
+        With a `class_id`, only that class is checked. Without one, all are, and outdated suspensions are skipped.
+        """
         class_ids = (link.hop.id,) if link.hop.kind is MX else self.suspensions.class_ids  # a domain is its own class
         for name in (class_id,) if class_id else class_ids:
             run = self.suspensions.find(link.hop, name)
@@ -175,9 +180,9 @@ def _list_refusals(link: MeasuredLink, class_id: str, record: ExitRecord, now: f
             trouble = _describe_run(Proof(link.hop, Scope.CLASS, class_id), run, refusal)
             yield replace(trouble, is_outage=is_clear or is_suspended)
     for scope, runs in ((Scope.SENDER, record.senders), (Scope.DOMAIN, record.domains)):
-        for name, own in runs.items():
-            if own.cause is not None:
-                yield _describe_run(Proof(link.hop, scope, class_id, name), own, own.cause)
+        for name, scoped_run in runs.items():
+            if scoped_run.cause is not None:
+                yield _describe_run(Proof(link.hop, scope, class_id, name), scoped_run, scoped_run.cause)
 
 
 def _describe_run(proof: Proof, run: Run, last: Refusal) -> Trouble:

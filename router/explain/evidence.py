@@ -152,9 +152,10 @@ class Episode:
             self.standing = Standing.OWN if is_own else Standing.CURRENT
 
     def _follow_successes(self, words: Mapping[str, Word]) -> dict[str, float]:
-        """Return when the host last worked for each other node, if that was during this fault and after its own.
+        """Return the time of the last success of each other node for which the host has worked during this fault.
 
-        `words` has each node's last failure and success. The first such success is kept in `first_successes`.
+        `words` has each node's last failure and last success. A node that has failed again since does not count. Each
+        node's earliest such success is kept in `first_successes`.
         """
         before = self.first_successes
         self.first_successes = {}
@@ -168,12 +169,13 @@ class Episode:
     def _is_own(self, later: Iterable[str]) -> bool:
         """Return True if a host fails only for this node, which points to its own link, address or login.
 
-        The nodes in `later` have succeeded since the last failure here. If one did so before it too, the host was up.
+        The nodes in `later` have succeeded since the last failure here. If one of them had also succeeded before that
+        failure, the host was working at the time.
         """
         if not self.trouble.is_first_hand:
             return False
-        is_surrounded = any(self.first_successes[node] < self.trouble.failed_at - SKEW_S for node in later)
-        return is_surrounded or self.trouble.blames_address or self.standing is Standing.OWN
+        was_host_up = any(self.first_successes[node] < self.trouble.failed_at - SKEW_S for node in later)
+        return was_host_up or self.trouble.blames_address or self.standing is Standing.OWN
 
     def _is_stale_hearsay(self, words: Mapping[str, Word], now: float) -> bool:
         """Return True if a fault is known only from other nodes' reports (`words`), and their failures are old."""

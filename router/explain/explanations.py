@@ -157,13 +157,16 @@ class Explanations:
         return add_site(candidate, self.sites, case.now)
 
     def _awaits_turn(self, decided: DecidedCase, choice: Choice, candidates: Iterable[Candidate]) -> bool:
-        """Return True if the message, or other mail of its class, waits only for its turn at hops that work."""
+        """Return True if the message, or other mail of its class, waits only for its turn at hops that work.
+
+        If the message has got a hop, other mail waits when the backlog is larger than the room at all hops together.
+        """
         if decided.pin is not None:
             return False
         if isinstance(choice, NoHop):
             return choice.reason.awaits_turn
-        allowed = sum(candidate.room for candidate in candidates)
-        return 0 < allowed < self.backlogs.count_waiting(decided.case.query.class_id)
+        room_count = sum(candidate.room for candidate in candidates)
+        return 0 < room_count < self.backlogs.count_waiting(decided.case.query.class_id)
 
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
         """Return why a class cannot be pinned to a hop, or an empty string if it can."""
@@ -222,7 +225,7 @@ class Explanations:
         run out. Classes of single domains are left out.
         """
         serving = self._list_names().keys() - self._list_draining()
-        loaded = sorted(at or serving)
+        loaded_nodes = sorted(at or serving)
         successors = set(at) - hypothesis.relays_down or serving
         drained = {self.node_id} if self.views.draining else set()
         accounts = dict(self._list_accounts(now, period_s, serving, dead=()))
@@ -237,7 +240,7 @@ class Explanations:
             def describe() -> ClassDemand:
                 arcs = list_arcs()
                 mps = sum(estimate_capacities(arcs, accounts).values()) if load_mps is None else load_mps
-                demand = (offered_mps or {}).get(class_id, _spread(mps, loaded))
+                demand = (offered_mps or {}).get(class_id, _spread(mps, loaded_nodes))
                 return ClassDemand(arcs, demand, no_transit, successors, is_urgent)
 
             return describe
@@ -248,8 +251,8 @@ class Explanations:
         def compute() -> tuple[WhatIfAnswer, ...]:
             classes = [describe() for describe in prepared]
             as_it_is = forecast_period(classes, accounts, Hypothesis(), period_s)
-            then = forecast_period(classes, accounts_then, hypothesis, period_s)
-            return tuple(map(WhatIfAnswer, class_ids, as_it_is, then))
+            if_failed = forecast_period(classes, accounts_then, hypothesis, period_s)
+            return tuple(map(WhatIfAnswer, class_ids, as_it_is, if_failed))
 
         return compute
 

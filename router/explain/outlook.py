@@ -66,10 +66,10 @@ def forecast_period(
     while since_s < period_s:  # each round but the last ends a quota
         forecasts = _share_rates(classes, accounts, rates, hypothesis)
         used_mps = {hop: sum(item.get_delivered_mps(hop) for item in forecasts) for hop in budgets}
-        coming_s = {hop: since_s + budgets[hop] / mps for hop, mps in used_mps.items() if mps}
-        until_s = min([period_s, *coming_s.values()])
+        runs_out_s = {hop: since_s + budgets[hop] / mps for hop, mps in used_mps.items() if mps}
+        until_s = min([period_s, *runs_out_s.values()])
         phases.append(_Phase((until_s - since_s) / period_s, forecasts))
-        for hop, end_s in coming_s.items():
+        for hop, end_s in runs_out_s.items():
             budgets[hop] -= used_mps[hop] * (until_s - since_s)
             if end_s <= until_s:
                 ends_s[hop] = end_s
@@ -81,21 +81,26 @@ def forecast_period(
 def estimate_capacities(arcs: Sequence[Arc], accounts: Mapping[Hop, Account]) -> dict[Hop, float]:
     """Return the messages a second that each exit can take from all nodes together.
 
-    Limits keep an account from being measured at its full speed, so the nodes' estimates count for it as well. An
-    account that has had no mail is assumed to take its whole rate.
+    An exit normally counts with the rate that it was seen to sustain. An exit in `accounts` has limits, which may have
+    kept that rate low. Each link (arc) to it therefore counts with its estimated capacity if that is higher, and the
+    sum is capped at the account's rate. An account that has had no mail is assumed to take its whole rate.
     """
     capacities = exit_capacities(arcs)
     for hop in capacities.keys() & accounts.keys():
         rate_mps = accounts[hop].rate_mps
-        own = [arc for arc in arcs if arc.hop == hop]
-        is_untried = rate_mps < math.inf and not any(arc.sustained_mmps for arc in own)
-        estimate_mps = sum(max(arc.sustained_mmps, arc.capacity_mmps) for arc in own) / 1000
+        to_exit = [arc for arc in arcs if arc.hop == hop]
+        is_untried = rate_mps < math.inf and not any(arc.sustained_mmps for arc in to_exit)
+        # Links give their rates in thousandths of a message a second.
+        estimate_mps = sum(max(arc.sustained_mmps, arc.capacity_mmps) for arc in to_exit) / 1000
         capacities[hop] = rate_mps if is_untried else min(rate_mps, estimate_mps)
     return capacities
 
 
 def _replace_users(arcs: Iterable[Arc], accounts: Mapping[Hop, Account], down: frozenset[str]) -> list[Arc]:
-    """Return the links, with those from a failed node to an account moved to the next member on standby."""
+    """Return the links, with those from a failed node to an account moved to the next member on standby.
+
+    Only a few members connect to an account with tight limits. The forecast assumes that others replace them.
+    """
     heirs = {hop: [node for node in account.standby if node not in down] for hop, account in accounts.items()}
     moved = []
     for arc in arcs:
@@ -144,7 +149,10 @@ def _divide(rate_mps: float, wanted_mps: Sequence[float], classes: Sequence[Clas
 
 
 def _average(phases: Sequence[_Phase], number: int, ends_s: Mapping[Hop, float]) -> Forecast:
-    """Return the mean of the forecasts for the class `number`. The exits' capacities are those at the beginning."""
+    """Return the mean forecast of the class with the index `number`, weighting each phase by its share of the time.
+
+    `ends_s` says when the quotas of exits run out. The exits' capacities are those of the first phase.
+    """
     delivered: dict[Hop, float] = defaultdict(float)
     moved: dict[tuple[str, str], float] = defaultdict(float)
     for share, forecasts in phases:

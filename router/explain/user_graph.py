@@ -92,7 +92,11 @@ class UserGraphs:
         return build_read_only(nodes, edges, attributes)
 
     def _list_advertised_edges(self, destination: DestinationClass | None, excluded: frozenset[str]) -> Edges:
-        """Return the links of the other nodes. The graph of all classes also has this node's link to any domain."""
+        """Return the graph's edges for the links that other nodes advertise, except those into `excluded` nodes.
+
+        `ANY_DOMAIN` is a placeholder for the MX hosts of all domains, which the graph of one class replaces with its
+        domain. The graph of all classes (`destination` is None) also gets this node's edge to that placeholder.
+        """
         edges: Edges = {}
         for (relay, head), edge in self._views.topology.view(destination, excluded).edges.items():
             is_any_domain = head == ANY_DOMAIN

@@ -42,7 +42,10 @@ class DecidedCase:
 
 
 def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding:
-    """Return the verdict on a link that may get `allowed` more messages. Lasting reasons come before brief ones."""
+    """Return why a link was or was not chosen for a message, for operators. Lasting reasons come before brief ones.
+
+    `allowed` is the number of further messages that flow control lets the link take.
+    """
     if link is decided.chosen:
         return Finding(CandidateVerdict.CHOSEN, str(decided.rule))
     return (
@@ -121,7 +124,10 @@ def _ask_gate(case: Case, link: MeasuredLink) -> Finding | None:
 
 
 def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding | None:
-    """Return why a link is too busy for the message or of no use to it, or None if it could have taken the message."""
+    """Return why a link is too busy for the message or of no use to it, or None if it could have taken the message.
+
+    `allowed` is the number of further messages that flow control lets the link take.
+    """
     if not link.is_exit:
         return _judge_path(decided, link, allowed)
     if allowed <= 0:
@@ -130,12 +136,17 @@ def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> 
 
 
 def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding | None:
-    """Return why a peer with a free slot was not chosen, or None if a better hop was."""
+    """Return why a peer with a free slot was not chosen, or None if it has merely lost to a better hop.
+
+    `decided.paths` has the peers that the message could use, each with the exits behind it. `allowed` is the number of
+    further messages that flow control lets this node send to the peer.
+    """
     if link.hop not in decided.paths:
-        through = [way for way in ways.list_ways(decided.case) if way.link is link]
-        if through and all(way.is_futile for way in through):
-            bar = through[0].bars[0]
-            return Finding(bar.reason.verdict, f"it leads to {through[0].exit.id}, but {bar}")
+        paths = [path for path in ways.list_ways(decided.case) if path.link is link]
+        # A path is futile if its exit would not take the message from any node. Its `bars` say why.
+        if paths and all(path.is_futile for path in paths):
+            first_obstacle = paths[0].bars[0]
+            return Finding(first_obstacle.reason.verdict, f"it leads to {paths[0].exit.id}, but {first_obstacle}")
         if any(leads_to(link, tier) for tier in decided.case.view.tiers if tier not in decided.tiers_in_use):
             return Finding(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
         return Finding(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to an exit")

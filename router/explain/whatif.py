@@ -137,7 +137,11 @@ def _assume_capacities(
 
 
 def _serve(fluid: _Fluid, exits: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float]) -> None:
-    """Let the mail flow to the promised shares, and then to each tier. Backups get mail only if nothing else can."""
+    """Simulate how the mail is divided among the exits, and leave the result in the flow model `fluid`.
+
+    Hosts with a promised share of each node's `demand` are served first. The rest goes to the cheapest exits that have
+    room. Backup hosts get mail only if no other exit has any capacity.
+    """
     shares = {arc.hop: arc.terms.share for arc in exits if arc.terms.share}
     for hop, share in shares.items():
         fluid.settle([arc for arc in exits if arc.hop == hop], {relay: share * mps for relay, mps in demand.items()})
@@ -173,7 +177,10 @@ def _survives(arc: Arc, hypothesis: Hypothesis) -> bool:
 def _compute_bound(
     arcs: Sequence[Arc], demand: Mapping[str, float], capacities: Mapping[Hop, float], no_transit: frozenset[str]
 ) -> float:
-    """Compute the maximum flow in messages a second, with each exit's limit applied to all nodes together."""
+    """Compute the maximum flow in messages a second, with each exit's limit applied to all nodes together.
+
+    The links themselves count as unlimited. The flow algorithm needs integers, so it works in thousandths.
+    """
     open_arcs = [
         Arc(arc.origin, arc.hop, arc.weight, UNLIMITED_MMPS)
         for arc in arcs
@@ -205,7 +212,10 @@ class _Fluid:
         self.moved: dict[tuple[str, str], float] = {}
 
     def settle(self, exits: Sequence[Arc], limits_mps: Mapping[str, float]) -> None:
-        """Let some exits take what they can of the remaining mail, but at most `limits_mps` from the nodes in it."""
+        """Let some exits take what they can of the remaining mail. `limits_mps` caps what some nodes offer them.
+
+        In each round, the nodes fill their own exits (`_pour`), and pass the rest to peers with free exits (`_spill`).
+        """
         self._exits = {}
         for arc in exits:
             self._exits.setdefault(arc.origin, []).append(arc)
@@ -219,7 +229,10 @@ class _Fluid:
         self._left = {relay: mps + kept.get(relay, 0.0) for relay, mps in self._waiting.items()}
 
     def _pour(self) -> bool:
-        """Divide each node's waiting mail among its free exits by their capacities. Return True if any mail moved."""
+        """Divide each node's waiting mail among its free exits by their capacities. Return True if any mail moved.
+
+        If the nodes together offer an exit more than it can take, all their offers are cut by the same fraction.
+        """
         wanted: dict[tuple[str, Hop], float] = {}
         for relay, mps in self._waiting.items():
             exits = [arc for arc in self._exits.get(relay, ()) if self._free.get(arc.hop, 0.0) >= NEGLIGIBLE_MPS]
@@ -229,13 +242,13 @@ class _Fluid:
         asked: dict[Hop, float] = {}
         for (_, hop), mps in wanted.items():
             asked[hop] = asked.get(hop, 0.0) + mps
-        fits = {hop: min(1.0, self._free[hop] / mps) for hop, mps in asked.items()}
+        accepted_fraction = {hop: min(1.0, self._free[hop] / mps) for hop, mps in asked.items()}
         for (relay, hop), mps in wanted.items():
-            given = mps * fits[hop]
-            self._waiting[relay] -= given
-            self.delivered[hop] = self.delivered.get(hop, 0.0) + given
+            given_mps = mps * accepted_fraction[hop]
+            self._waiting[relay] -= given_mps
+            self.delivered[hop] = self.delivered.get(hop, 0.0) + given_mps
         for hop, mps in asked.items():
-            self._free[hop] = max(0.0, self._free[hop] - mps * fits[hop])
+            self._free[hop] = max(0.0, self._free[hop] - mps * accepted_fraction[hop])
         return bool(wanted)
 
     def _spill(self) -> bool:

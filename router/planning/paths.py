@@ -59,13 +59,14 @@ class PathSearch:
     def choose_paths(self, arcs: Iterable[Arc]) -> list[Path]:
         """Return the paths that mail may take to one exit, given the links by which nodes reach that exit.
 
-        One node is enough for an exit unless its link or its paths are full. More would only compete for the exit.
+        The shortest paths are taken, and longer ones are added until one is not saturated (full). Only the nearest node
+        with a link to the exit is used if it has such a shortest path, since more would only compete for the exit.
         """
         reached = [arc for arc in sorted(arcs, key=by_ends) if self._list_paths(arc.origin)]
         by_relay = [sorted(path.extend(arc) for path in self._list_paths(arc.origin)) for arc in reached]
         nearest = min(by_relay, key=lambda paths: paths[0].length, default=[])
-        is_wide = any(not path.full and path.length == nearest[0].length for path in nearest)
-        candidates = nearest if is_wide else sorted(chain.from_iterable(by_relay))
+        is_nearest_enough = any(not path.full and path.length == nearest[0].length for path in nearest)
+        candidates = nearest if is_nearest_enough else sorted(chain.from_iterable(by_relay))
         chosen: list[Path] = []
         for _, equally_long in groupby(candidates, lambda path: path.length):
             chosen += equally_long

@@ -172,7 +172,10 @@ class Topology:
         return changed or bool(withdrawn)
 
     def _set_link(self, relay: str, hop: Hop, link: LinkState, *, is_full: bool) -> bool:
-        """Add or update one edge, and return True if that may change any path."""
+        """Store a link that the node `relay` advertises as an edge, and return True if that may change any path.
+
+        A change of `is_full` (saturation) alone is only noted in `fullness_changed`, so that it can be handled later.
+        """
         head = vertex_of(hop)
         edge = self.graph.succ[relay].get(head)
         old: LinkState | None = edge["link"] if edge is not None else None
@@ -224,7 +227,10 @@ class Topology:
         return {relay: refusal for relay, refusal in refusals.items() if refusal is not None}
 
     def list_exit_arcs(self, destination: DestinationClass, *, without: str = "") -> list[Arc]:
-        """Return the usable links of all nodes but `without` to the exits that a class's policy allows, sorted."""
+        """Return the usable links of all nodes but `without` to the exits that a class's policy allows, sorted.
+
+        A link to the placeholder `ANY_DOMAIN` is returned as a link to the MX hosts of the class's domain.
+        """
         if self.members <= {without}:
             return []
         arcs: list[Arc] = []
@@ -341,7 +347,11 @@ class Topology:
         return self._rankings[key]
 
     def _search(self, exit_edges: set[tuple[str, str]], without: str, excluded: frozenset[str]) -> dict[str, float]:
-        """Run Dijkstra's algorithm backwards from the exits, which are entered only by `exit_edges`."""
+        """Return each node's distance from the nearest exit, by Dijkstra's algorithm backwards from the exits.
+
+        `exit_edges` are the allowed links as (node, exit). No path uses the node `without`, or enters an `excluded`
+        one.
+        """
         reverse: nx.DiGraph[str] = nx.DiGraph()
         own_lengths: dict[str, float] = {}
         for relay, head in exit_edges:

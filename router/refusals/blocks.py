@@ -53,7 +53,11 @@ class Blocks:
             self.by_domain.setdefault(block.domain, {})[block.hop] = trickle
 
     def list_closed(self, domains: Collection[str], now: float) -> set[Hop]:
-        """Return the exits that are blocked at one of these domains, and are not due to be tested."""
+        """Return the exits that are blocked at one of these domains, and are not due to be tested.
+
+        A test message is lost if the block still holds, so it is due only after a pause and after enough mail has taken
+        other exits.
+        """
         return {
             hop
             for domain in domains
@@ -62,7 +66,7 @@ class Blocks:
         }
 
     def list_lately_avoided(self, domains: Collection[str], now: float) -> set[Hop]:
-        """Return the exits that are blocked at one of these domains, and were avoided within `PATIENCE_S`."""
+        """Return the exits that one of these domains blocks, and from which mail was diverted within `PATIENCE_S`."""
         return {
             hop
             for domain in domains
@@ -71,9 +75,10 @@ class Blocks:
         }
 
     def note_begin(self, hop: Hop, domains: Collection[str], now: float) -> None:
-        """Count a message to `hop` as a test if these domains block that exit, and as diverted from any other.
+        """Record that a message for these domains goes to `hop`, to schedule the tests of the exits that they block.
 
-        A blocked exit is tested again only after enough mail has been diverted from it.
+        If `hop` is blocked, the message is its test. At every other blocked exit it counts as diverted. An exit is
+        tested again only after enough mail has been diverted from it.
         """
         for domain in domains:
             trickles = self.by_domain.get(domain, {})

@@ -78,6 +78,7 @@ def list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], ag
     waits_for_costlier = compute_wait_left_s(objections, age_s) < math.inf
     awaited = {hop_id for hop_id, cost in costs.items() if waits_for_costlier or cost <= cost_min} - objecting
     first, *later = (objection for objection in objections if costs.get(objection.hop_id) == cost_min)
+    # The first refusal is awaited until it is final. A later one gets one retry, unless its host refuses all mail.
     doubted = [first, *(objection for objection in later if objection.in_run or age_s < objection.age_s + RETRY_S)]
     return awaited | {objection.hop_id for objection in doubted if not objection.is_final}
 

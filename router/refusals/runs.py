@@ -269,16 +269,17 @@ class ExitRecord:
         takes_other_mail = self.all.cause is None and self.all.accepted_at > -math.inf
         if refusal.is_repeat and takes_other_mail and not is_firm(refusal.reading):
             return
-        own = _touch(self.senders, refusal.sender, Run)
+        sender_run = _touch(self.senders, refusal.sender, Run)
         if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):
-            own.blamed_exit_at = min(own.blamed_exit_at, now)
-            if own.blamed_exit_at < self.all.accepted_at and not refusal.domain:  # it works, but for other senders
+            sender_run.blamed_exit_at = min(sender_run.blamed_exit_at, now)
+            # If the exit has accepted other mail since it began to refuse this sender, the sender is the cause.
+            if sender_run.blamed_exit_at < self.all.accepted_at and not refusal.domain:
                 refusal = replace(refusal, reading=replace(refusal.reading, about=About.SENDER))
         self._add_to_doubt(refusal, now)
-        is_explained = refusal.domain in self.domains and self.domains[refusal.domain].cause is not None
-        if not is_explained:
+        is_domain_suspended = refusal.domain in self.domains and self.domains[refusal.domain].cause is not None
+        if not is_domain_suspended:
             self._add_to_all_mail(refusal, now)
-            self._add_to_sender(own, refusal, now)
+            self._add_to_sender(sender_run, refusal, now)
         if refusal.domain:
             _touch(self.domains, refusal.domain, DomainRun).add(refusal, now)
 
@@ -307,14 +308,14 @@ class ExitRecord:
         After `RUN_MIN` such senders this exit is suspended for all mail, and after as many messages of one sender for
         that sender. Return the series of refusals behind a new suspension, or None.
         """
-        own = self.senders.get(sender)
-        refusal = own.refused.get(message) if own is not None else None
-        if own is None or refusal is None or not refusal.reading.names_form:
+        sender_run = self.senders.get(sender)
+        refusal = sender_run.refused.get(message) if sender_run is not None else None
+        if sender_run is None or refusal is None or not refusal.reading.names_form:
             return None
-        for run, witness in ((self.all, fold_sender(sender)), (own, message)):
+        for run, sender_or_message in ((self.all, fold_sender(sender)), (sender_run, message)):
             if run.cause is not None:
                 return None
-            run.contradicted.add(witness)
+            run.contradicted.add(sender_or_message)
             if len(run.contradicted) >= RUN_MIN:
                 run.suspend(refusal, now)
                 run.firm = False  # other mail may well pass, so the exit is still used if it is the last one
@@ -350,18 +351,18 @@ class ExitRecord:
         The refusal is `proven` if the exit has since accepted comparable mail. Only mail of the same sender is
         comparable, unless the reply blames the message or an unauthenticated client has sent it.
         """
-        own = self.senders.get(refusal.sender)
+        sender_run = self.senders.get(refusal.sender)
         suspension = self.find_suspension(refusal.sender)
         is_any_comparable = refusal.reading.about in ABOUT_THE_MESSAGE or refusal.reading.of_stranger
-        comparable = self.all if is_any_comparable else own
-        of_domain = self.domains.get(refusal.domain)
+        comparable = self.all if is_any_comparable else sender_run
+        domain_run = self.domains.get(refusal.domain)
         return Evidence(
             takes_nothing=self.all.is_long,
             proven=comparable is not None and comparable.has_accepted_since(refusal),
             others_pass=self.all.has_accepted_since(refusal),
             suspended=suspension is not None,
-            may_be_spam=suspension is not None and suspension is own and suspension.may_be_spam,
-            may_refuse_domain=of_domain is not None and of_domain.needs_opinion,
+            may_be_spam=suspension is not None and suspension is sender_run and suspension.may_be_spam,
+            may_refuse_domain=domain_run is not None and domain_run.needs_opinion,
             age_s=now - refusal.first_at,
         )
 

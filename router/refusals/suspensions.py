@@ -175,7 +175,10 @@ class Suspensions:
         return {hop: self._records[hop, class_id].all for hop, phase in phases.items() if phase is Phase.EXCLUDED}
 
     def is_futile(self, relay: str, hop: Hop, class_id: str) -> bool:
-        """Return True if an exit that is suspended here would refuse the class from another node as well."""
+        """Return True if an exit that is suspended here would refuse the class from another node as well.
+
+        That is so if the refusal is about the account, or if the node `relay` reports the same suspension.
+        """
         run = self.find(hop, class_id)
         if run is None or run.cause is None:
             return False
@@ -243,8 +246,8 @@ class Suspensions:
         class_id = group_class(class_id)
         record = self._open_record(hop, class_id)
         earlier = record.find_suspension(refusal.sender)
-        is_verdict = refusal.reading.about is About.CONTENT and not refusal.reading.names_form
-        if earlier is not None and earlier.is_for_form and is_verdict:
+        blames_content = refusal.reading.about is About.CONTENT and not refusal.reading.names_form
+        if earlier is not None and earlier.is_for_form and blames_content:
             return self._end_for_verdict(hop, class_id, earlier, refusal.sender, now)
         was_first_hand = record.all.is_first_hand
         record.note_refused(refusal, now)
@@ -257,6 +260,7 @@ class Suspensions:
         if run is not record.all:
             self._watched_until[class_id] = now + WATCH_S
         if run is earlier:
+            # The suspension is not new. But a node advertises its cause only once it has been refused itself.
             return NO_CHANGES if record.all.is_first_hand == was_first_hand else RoutingChanges(links_changed=True)
         change = RefusalChange(hop, class_id, refusal.reply, refusing=True, about=refusal.reading.about)
         if run is not record.all:
@@ -431,7 +435,10 @@ class Suspensions:
         return tuple(advertised.values())
 
     def note_closures(self, closures: Iterable[Closure], class_id: str, now: float) -> None:
-        """Record which senders and domains the exits of a peer refuse, as its transfer of a message says."""
+        """Record which senders and domains the exits of a peer refuse, as its transfer of a message says.
+
+        The class is then watched for a while, which means that each of its messages is checked against such reports.
+        """
         class_id = group_class(class_id)
         self.hearsay.record(closures, now)
         self._refusing_exits.setdefault(class_id, set())
@@ -442,8 +449,9 @@ class Suspensions:
     ) -> list[RoutingChanges]:
         """Adopt the suspensions of accounts that other nodes have begun to report, and end those that they withdraw.
 
-        `find_link` returns this node's link to a hop, or None. A report is adopted only once, so a node whose own
-        login works is not stopped again. The result is empty if the reports are unchanged.
+        `find_link` returns this node's link to a hop, or None. A report is adopted only once, so a node whose own login
+        works is not stopped again. The result is empty if the reports are unchanged. When a report is withdrawn, an
+        exit that has also refused this node stays suspended, but is due for a test at once.
         """
         before = self._reported
         self._reported = dict(_read_reports(others))

@@ -129,7 +129,8 @@ class Situation:
     def may_move(self) -> bool:
         """Return True if the refusal is probably not about the message, so that another exit may be offered it.
 
-        Spam must not be offered to one provider after another, and a verdict on it comes after the final dot.
+        Spam must not be offered to one provider after another, and a verdict on it comes after the final dot. A refusal
+        at RCPT is put down to the recipient if the host accepts other mail and is not suspended.
         """
         if self.reading.about is About.SENDER or self.reading.stage in (Stage.MAIL, Stage.DATA):
             return True
@@ -237,7 +238,10 @@ def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 
 
 
 def is_final_word(reading: Reading) -> bool:
-    """Return True if a reply of a mail store is about the message, so that no other mail needs to be compared."""
+    """Return True if an MX host or LMTP server has refused the message itself, so that its reply needs no check.
+
+    A reply without a reason counts too, except at MAIL, where it may be about this node.
+    """
     if not reading.from_destination:
         return False
     if reading.about is About.UNKNOWN:

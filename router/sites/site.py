@@ -119,10 +119,11 @@ class Site:
             self.block.repeat(now)
 
     def end(self, outcome: AttemptOutcome, gaps_s: tuple[float, float], now: float, *, domain_paused: bool) -> bool:
-        """Count the end of an attempt and learn from it. Return True if it was a refusal that concerns only the site.
+        """Learn limits and blocks from an attempt that has ended. Return True if the whole site has refused it.
 
-        `gaps_s` are the first and the longest interval between tests of a site that blocks this node.
-        `domain_paused` says that the attempt's domain is known to be throttled by itself.
+        Such a refusal is about a shared limit or this node's IP address, and must not count against the domain's link.
+        `gaps_s` are the first and the longest interval between tests of a site that blocks this node. `domain_paused`
+        says that the attempt's domain is known to be throttled by itself.
         """
         ending = self._read_ending(outcome, now, domain_paused=domain_paused)
         if self.limiter.end(ending, outcome.began, now, outcome.recipients, outcome.sender):
@@ -177,7 +178,10 @@ class Site:
         return is_related
 
     def _note_refusal(self, outcome: AttemptOutcome, gaps_s: tuple[float, float], now: float) -> None:
-        """Record a refusal of this node's address. If it confirms the last one, begin or lengthen a block."""
+        """Record that the MX hosts have refused this node's IP address, and pause all mail to them if that repeats.
+
+        Each failed test doubles the pause (`block`). `gaps_s` are its first and its longest length.
+        """
         before = self.refusal
         self.refusal = AddressRefusal(outcome.hop, outcome.message, outcome.sender, outcome.reason, now)
         if self.block is None and before is not None and self._confirms(before, outcome):

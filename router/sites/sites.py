@@ -94,7 +94,10 @@ class Sites:
         return blocked
 
     def find(self, hop: Hop, now: float) -> Domain | None:
-        """Return what is known about a domain that has mail, like `get`, and ask for a look-up if one is due."""
+        """Return what is known about a domain that has mail, like `get`, and ask for a look-up if one is due.
+
+        If MX look-ups are turned off, each domain forms a site (a group of MX hosts) of its own.
+        """
         domain = self._domains.get(hop)
         if not self.policy.lookups_max:
             return domain or self._place(hop, hop.name, now)
@@ -165,7 +168,10 @@ class Sites:
         site.enqueue(hop, urgent=urgent)
 
     def next_turn(self, now: float) -> Hop | None:
-        """Remove and return the next waiting domain that may begin an attempt now, or None if there is none."""
+        """Remove and return the next waiting domain that may begin an attempt now, or None if there is none.
+
+        Each site (a group of MX hosts) has a queue of domains. The site that is served goes to the back of the line.
+        """
         if self.open_count >= self.policy.total_connections_max:
             return None
         site = next((site for site in self._awaited if self.has_slot(site, now)), None)
@@ -194,8 +200,9 @@ class Sites:
     def record(self, outcome: AttemptOutcome, now: float, *, domain_paused: bool) -> AttemptOutcome:
         """Count the end of an attempt, and return the outcome that the domain's own link is to record.
 
-        A refusal that concerns the site is no failure of the link. If it were, any other node would get the mail.
-        `domain_paused` says that the domain is known to be throttled by itself.
+        A refusal that concerns the whole site (the shared MX hosts) is rewritten as a refusal of the one message.
+        Otherwise the link would count as failed, and the mail would move to other nodes. `domain_paused` says that the
+        domain is known to be throttled by itself.
         """
         domain = self._domains.get(outcome.hop)
         if domain is None or not domain.open_count:
