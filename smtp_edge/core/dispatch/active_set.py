@@ -95,11 +95,15 @@ class ActiveSet:
         return self.limit() - len(self._deliveries)
 
     def admits(self, lanes: Sequence[LaneKey]) -> bool:
-        """Return True if memory has room for a delivery in each lane (class, priority and sender), shared fairly."""
+        """Return True if the deliveries of a message fit into memory without exceeding their senders' fair shares.
+
+        `lanes` has the class, priority and sender of each delivery. A sender may take another place while the mean of
+        its own places and those of its class is less than the number of free places.
+        """
         free = self.free
         if len(lanes) > free and len(lanes) > 1:  # a message for thousands of domains is loaded bit by bit
             return False
-        if len(self._deliveries) < free:  # no lane can have too many
+        if len(self._deliveries) < free:  # memory is less than half full, so every sender meets that rule
             return True
         return free > 0 and all(map(self.shares().count_room, lanes))
 

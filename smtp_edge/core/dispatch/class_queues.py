@@ -142,6 +142,7 @@ class ClassQueue:
         Unless it is urgent, the line then goes behind the others, so that the lines take turns.
         """
         line = self._places[batch[0]]
+        # The line has made progress only if its first delivery leaves.
         if batch[0] is line.deliveries[0]:
             line.progress_at = now
             line.round = max(line.round, batch[-1].round)
@@ -159,6 +160,7 @@ class ClassQueue:
                 del self.asking[waiting]
             else:
                 self.remove(waiting)
+        # Senders take turns in each line, and the removed deliveries must not count as turns.
         for line in (self.arrivals, *self.lines.values()):
             line.recount()
         return taken

@@ -92,7 +92,7 @@ class ClaimFetcher:
             except StoreError as error:
                 # Event queue.claim_failed: Mail that is due could not be loaded from the queue.
                 log.error("queue.claim_failed", reason=str(error))
-                if self._store.trouble is None:  # otherwise that is the finding
+                if self._store.trouble is None:  # otherwise `health` already shows the store's fault
                     text = f"due mail cannot be loaded: {error}"
                     self._problems.show(Cause.QUEUE_FAILS, "", text, lasts_s=2 * RETRY_S)
                 self._unclaimed = True
@@ -101,6 +101,7 @@ class ClaimFetcher:
 
     async def _claim_while_free(self) -> None:
         """Load due mail from the store until memory is full, or no class with space in memory has any left."""
+        # If nothing can be loaded, this flag lengthens the pause before the next check.
         self._dry = True
         while (free_count := min(BATCH_MAX, self._active.free)) > 0:
             async with self._claiming:
@@ -109,21 +110,25 @@ class ClaimFetcher:
                     break
                 self._dry = False
                 self._submit(claims)
+            # Only a few retries were due. Further ones wait for the next check, since each query delays other mail.
             if len(claims) < free_count * FEW and not self._store.queued_count:
                 break
         self._unclaimed = bool(self._store.queued_count)
 
     async def _wait(self) -> None:
-        """Sleep until deferred mail is due, loading is requested, or it is time to check the store anyway."""
+        """Sleep until deferred mail is due, loading is requested, or it is time to check the store anyway.
+
+        The sleep has a minimum, because each check delays other mail. It is longer if the last check loaded nothing.
+        """
         self._asleep_until = SOON
         due_at = await self._store.next_due_at()
-        limit_s = IDLE_S
+        sleep_s = IDLE_S
         if due_at is not None:
             due_in_s = (due_at - self._clock()).total_seconds()
-            limit_s = min(WAITING_S, max(due_in_s, DRY_S if self._dry else LOOKS_APART_S))
-        self._asleep_until = self._clock() + timedelta(seconds=limit_s)
+            sleep_s = min(WAITING_S, max(due_in_s, DRY_S if self._dry else LOOKS_APART_S))
+        self._asleep_until = self._clock() + timedelta(seconds=sleep_s)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(sleep_s):
                 await self._wanted.wait()
 
     @property

@@ -40,7 +40,10 @@ def may_return(age_s: float, transfers: int) -> bool:
 
 
 def has_failed_at(claim: Claim, hop_id: str) -> bool:
-    """Return True if an exit has refused or deferred a delivery before, so that it cannot serve as a test."""
+    """Return True if an exit has refused or deferred this delivery before.
+
+    Another refusal of such a message would not show whether the exit accepts other mail.
+    """
     wait = claim.delivery.wait
     if wait.refusal is not None and hop_id in wait.refusal.refused_by:
         return True

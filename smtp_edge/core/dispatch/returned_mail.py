@@ -77,7 +77,12 @@ class ReturnedMail:
         return self._untraced[key] > ROUNDS_REFUSED
 
     def check(self, message: ReceivedMessage, class_ids: Collection[str], routed_listeners: int = 0) -> Reply | None:
-        """Report a client's message if it has been here before, and return a refusal if it goes round in a circle."""
+        """Report a client's message if it has been here before, and return a refusal if it goes round in a circle.
+
+        Received fields show two kinds of loop. In rounds, the message comes straight back without passing another
+        server, and each listener that a route names allows one more, for content filters. In visits, it may have passed
+        other servers, which counts as a loop only for mail that is delivered to MX hosts.
+        """
         recipients = [recipient.address for recipient in message.envelope.recipients]
         names = self._find_names()
         client = message.client.address
@@ -93,14 +98,14 @@ class ReturnedMail:
             return None
         # Event message.returned: A client's message has passed through this cluster before, which may be a mail loop.
         log.info("message.returned", client=client, visits=visits, classes=list(class_ids))
-        direct = next((class_id for class_id in class_ids if class_id.startswith("mx:")), "")
-        if direct and visits >= VISITS_WARNED:
+        mx_class = next((class_id for class_id in class_ids if class_id.startswith("mx:")), "")
+        if mx_class and visits >= VISITS_WARNED:
             text = (
-                f"mail for {direct.removeprefix('mx:')} has left this cluster and kept coming back from {client} "
+                f"mail for {mx_class.removeprefix('mx:')} has left this cluster and kept coming back from {client} "
                 f"{LATELY}; check the domain's MX records, mx.own_names and the route's smart hosts"
             )
-            self._show(message, direct.removeprefix("mx:"), text, "returned")
-        return CIRCLING if direct and visits >= VISITS_REFUSED else None
+            self._show(message, mx_class.removeprefix("mx:"), text, "returned")
+        return CIRCLING if mx_class and visits >= VISITS_REFUSED else None
 
     def _show(self, message: ReceivedMessage, subject: str, text: str, key: str) -> None:
         """Report a mail loop in `smtpmesh health`: as a warning, or as a note if the client is not trusted to relay."""
@@ -138,6 +143,7 @@ def count_visits(header: bytes, names: Collection[str], recipients: Collection[s
         if not _is_ours(field, names, wanted):
             run = 0
             continue
+        # Consecutive fields of our nodes are one visit, but a very long run of them counts as several.
         visits += run % FIELDS_PER_VISIT_MAX == 0
         run += 1
     return visits

@@ -95,6 +95,7 @@ class QueueAcceptor:
         for admission in self._admissions:
             if refusal := admission.check_recipient(client, submission):
                 return refusal
+        # An address that may be an alias or a list needs no route, because its targets are routed instead.
         if self._configuration.sinks.expanders and not client.peer_id and self._may_expand(recipient):
             return None
         selectors = self._configuration.selectors
@@ -138,7 +139,8 @@ class QueueAcceptor:
     async def _receive_from_stranger(self, message: ReceivedMessage) -> Reply:
         """Take a message from a client that may not relay, and skip alias expansion if no plugin would change it.
 
-        A message is stored before it is expanded, so a refusal by the next hop would bounce to a forged sender.
+        Expansion requires storing the message first. A later refusal by the next hop would then cause a bounce, perhaps
+        to a forged sender. Without expansion, the client can get that refusal as its reply.
         """
         sinks = self._configuration.sinks
         envelope = message.envelope
@@ -166,7 +168,11 @@ class QueueAcceptor:
     def _receive(
         self, message: ReceivedMessage, ticket: Ticket, on_reply: Callable[[Reply], None], *, expands: bool
     ) -> None:
-        """Classify and check a message, and then refuse it, store it, or relay it while its client waits."""
+        """Classify and check a message, and then refuse it, store it, or relay it while its client waits.
+
+        `ticket` collects the reservations and holds of the admission checks. `expands` allows alias expansion.
+        """
+        # A listener that omits its Received field adds one to a message that keeps coming, so that a loop is noticed.
         if not message.traced and self._returned.is_repeated(message):
             message = replace(message, traced=True, anonymous=True)
         submission = self._read_submission(message)
@@ -180,15 +186,15 @@ class QueueAcceptor:
             return
         if record is not NO_RECORD:
             self._note_hint(message.transfer, groups, record)
-        verdicts = self._ask_admissions(message, ticket)
-        if verdicts or ticket.holds:
-            work = self._keep_after(verdicts, message, ticket, groups, submission, record, classifier)
+        pending_checks = self._ask_admissions(message, ticket)
+        if pending_checks or ticket.holds:
+            work = self._keep_after(pending_checks, message, ticket, groups, submission, record, classifier)
             self._answer_later(work, on_reply)
             return
-        at_once = self._may_be_claimed(message, groups)
-        new = build_entry(self._context, message, groups, submission, record, claimed=at_once)
-        if not (at_once and self._cut_through(message, ticket, new, classifier, on_reply)):
-            self._answer_later(self._keep(message, ticket, new, classifier, claim=at_once), on_reply)
+        may_send_now = self._may_be_claimed(message, groups)
+        new = build_entry(self._context, message, groups, submission, record, claimed=may_send_now)
+        if not (may_send_now and self._cut_through(message, ticket, new, classifier, on_reply)):
+            self._answer_later(self._keep(message, ticket, new, classifier, claim=may_send_now), on_reply)
 
     def _check_returned(self, message: ReceivedMessage, groups: Groups) -> Reply | None:
         """Return a refusal if a client's message has been in this cluster before, and is going round in a loop."""
@@ -228,6 +234,7 @@ class QueueAcceptor:
 
         def answer(outcome: bool | StoreError) -> None:
             """Reply to the client. `outcome` is True if the message was relayed, False if stored, or else the error."""
+            # A reload has changed the routes since the message was classified.
             if self._configuration.classifier is not classifier:
                 self._context.reclassify()
             if isinstance(outcome, StoreError):
@@ -277,11 +284,16 @@ class QueueAcceptor:
     async def _keep(
         self, message: ReceivedMessage, ticket: Ticket, new: NewEntry, classifier: Classifier, *, claim: bool
     ) -> Reply:
-        """Store a message, hand it to the dispatcher, and return the reply for its client."""
+        """Store a message, hand it to the dispatcher, and return the reply for its client.
+
+        With `claim`, the message also stays in memory to be sent at once. `classifier` has the routes by which it was
+        classified, so that a reload during the write is noticed. A repeat of an earlier message gets 250, but is not
+        stored again.
+        """
         try:
-            closed = self._close_to_peers(message) if message.client.peer_id else None
-            if closed is not None and not await self._is_repeat(new, message.transfer):
-                return await self._give_up(message, ticket, closed)
+            refusal = self._close_to_peers(message) if message.client.peer_id else None
+            if refusal is not None and not await self._is_repeat(new, message.transfer):
+                return await self._give_up(message, ticket, refusal)
             token = message.request_token or _token(message.transfer)
             stored = await self._store.put(new, accept_token=token, claim=claim)
         except StoreError as error:
@@ -303,10 +315,14 @@ class QueueAcceptor:
         return self._reply(message, new, "queued as", new.entry.queue_id)
 
     async def _report_held(self, new: NewEntry) -> None:
-        """Store what features report about the deliveries that are held on arrival. A failure refuses nothing."""
+        """Queue the delivery events that report which deliveries of a new message are held.
+
+        The message is already stored, so a failure to store its events is only logged.
+        """
         context = self._context
         try:
             for item in [item for item in new.deliveries if item.state is DeliveryState.HELD]:
+                # The hooks make events from changes of state, so they are shown a change from queued to held.
                 claim = Claim(new.entry, item.but(state=DeliveryState.QUEUED), 0)
                 held = Settlement(item.queue_id, item.copy, 0, item.state, reply=item.wait.summary)
                 for report in context.hooks.complete(claim, held, context.clock()).reports:
@@ -342,9 +358,10 @@ class QueueAcceptor:
     def _may_pass(self, new: NewEntry, message: ReceivedMessage) -> bool:
         """Return True if the message may be relayed while its client waits, without being stored first.
 
-        Once a next hop has the message, the client must get 250. So a message whose success has to be stored, as an
-        event or a notice, is stored first. The exception is mail from a client that may not relay (a stranger), whose
-        refusal must not become a bounce. That needs a working store, as does mail with several recipients.
+        Once a next hop has the message, the client must get 250, even if a write then fails. So a message whose success
+        causes an event or a DSN is stored first. Mail from a stranger, a client that may not relay, is exempt, because
+        a refusal by the next hop must not become a bounce. Such mail, and mail with several recipients, may need a
+        write afterwards, and so passes only while the store works.
         """
         if message.client.peer_id and (message.transfer is None or self._close_to_peers(message) is not None):
             return False
@@ -360,7 +377,10 @@ class QueueAcceptor:
         return not (is_reported or len(recipients) > 1) or self._store.takes_mail
 
     async def originate(self, mail: Mail, client: str) -> str:
-        """Store a message that a sink has written, and return its queue id. Raises StoreError."""
+        """Store a message that a plugin has written, and return its queue id. Raises StoreError.
+
+        `generation` counts how many such messages in a row have answered each other, so that a loop can be stopped.
+        """
         context = self._context
         generation = answered.get() + 1
         try:
@@ -406,14 +426,18 @@ class QueueAcceptor:
             self._dispatcher.submit(claims)
 
     def _check_size(self, message: ReceivedMessage, groups: Groups) -> Reply | None:
-        """Return a refusal if the message is too large for all recipients. If only for some, these bounce later."""
-        large = []
+        """Return a refusal if the message is too large for the exits of all its recipients.
+
+        If it is too large for only some, a client's message is accepted and those recipients bounce later. A peer's
+        message is refused in that case too, so that the peer keeps it.
+        """
+        too_large_for = []
         for destination, _ in groups.values():
             if destination is not None and destination.too_large:
-                large.append(destination)
-        if not large or (len(large) < len(groups) and not message.client.peer_id):
+                too_large_for.append(destination)
+        if not too_large_for or (len(too_large_for) < len(groups) and not message.client.peer_id):
             return None
-        return self._refuse_size(message.client, message.data.size_bytes, large)
+        return self._refuse_size(message.client, message.data.size_bytes, too_large_for)
 
     def _refuse_size(self, client: Client, size_bytes: int, classes: Sequence[DestinationClass]) -> Reply:
         """Log that a message is too large for the exits of these classes, and return the reply for its client."""
@@ -431,7 +455,10 @@ class QueueAcceptor:
         return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
 
     def _read_submission(self, message: ReceivedMessage) -> Submission:
-        """Return what the first node knows about the client of a message, as far as it decides the route."""
+        """Return the facts about a message's submission on which its route can depend, such as sender and login.
+
+        Only the first node knows which routes the listener and the header have selected, so a peer passes that on.
+        """
         client = message.client
         transfer = message.transfer
         sender = message.envelope.sender

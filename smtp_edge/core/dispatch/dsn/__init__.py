@@ -119,7 +119,8 @@ def build_dsn(
 ) -> NewEntry | None:
     """Build the notification about these recipients as a new queue entry, or return None if none is wanted.
 
-    The entry returns only the header of the message, and has no route. Pass it through `Originator.finish`.
+    The entry returns only the header of the message, and has no route. Pass it through `Originator.finish`. The failure
+    of a message without a sender is a double bounce, and is reported to `double_bounces_to`.
     """
     sender = entry.envelope.sender
     double = False
@@ -133,6 +134,7 @@ def build_dsn(
     if not sender or not wanted:
         return None
     queue_id = reporter.new_queue_id(at)
+    # The sender must not learn the addresses to which an alias forwards.
     shown = wanted if double else conceal_targets(entry, wanted)
     forwarded = shown != wanted
     if forwarded:
@@ -168,6 +170,7 @@ def is_report(entry: QueueEntry) -> bool:
     """Return True for a notification that a node of this cluster has built, also after aliases and transfers."""
     if entry.envelope.sender:
         return False
+    # A peer of release 0.1.0 does not name the submitter, so its reports are recognised by their From field.
     is_known = entry.submitter.strip()
     return _began_as(entry, REPORT, DOUBLE_BOUNCE) if is_known else _FORMER_AUTHOR in entry.data.header
 
@@ -179,7 +182,10 @@ def _began_as(entry: QueueEntry, *prefixes: str) -> bool:
 def _enclose(
     reporter: Reporter, entry: QueueEntry, content: bytes, sender: str, queue_id: str, at: datetime, *, double: bool
 ) -> NewEntry:
-    """Build the queue entry that carries a notification's content to the sender."""
+    """Build the queue entry that carries a notification's content to the sender.
+
+    `double` marks a report on a message without a sender, so that its own failure causes no further report.
+    """
     recipient = Recipient(sender, notify=Notify.NEVER)
     envelope = Envelope("", (recipient,), smtputf8=not sender.isascii(), requiretls=entry.envelope.requiretls)
     origin = f"{reporter.node_id}/{queue_id}"
@@ -198,6 +204,7 @@ def _enclose(
 
 
 def _with_content(bounce: NewEntry, content: bytes) -> NewEntry:
+    """Return a bounce's queue entry with `content` as its message, declared as 8-bit if necessary."""
     data = MailData(len(content), inline=content, header=content[: content.index(b"\r\n\r\n") + 4])
     body_type = BodyType.SEVEN_BIT if content.isascii() else BodyType.EIGHT_BIT_MIME
     envelope = replace(bounce.entry.envelope, body_type=body_type)

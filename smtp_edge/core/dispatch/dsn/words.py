@@ -40,7 +40,10 @@ def build_subject(results: Sequence[RecipientResult], *, double: bool) -> str:
 
 
 def explain(entry: QueueEntry, results: Sequence[RecipientResult], hostname: str, *, double: bool) -> list[str]:
-    """Return the lines that explain the results to the sender, or to the postmaster if `double`."""
+    """Return the lines of a bounce that explain the results to a human reader.
+
+    `double` means that the failed message had no sender, so that the text is for the postmaster.
+    """
     lines = [f"This is the mail relay {hostname}."]
     for action in _SUBJECTS:
         group = [result for result in results if result.action is action]

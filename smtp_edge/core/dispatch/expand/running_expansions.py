@@ -47,6 +47,7 @@ class RunningExpansions:
         return True
 
     def _set_aside(self, waiting: WaitingDelivery) -> None:
+        """Stop counting an expansion that waits for a slow server as running, so that another one can start."""
         if len(self._stalled) < STALLED_MAX and waiting in self._running:
             self._running.remove(waiting)
             self._stalled.add(waiting)

@@ -61,19 +61,22 @@ class DrainHandover:
         self._dispatcher.return_early()
 
     async def run(self) -> None:
-        """Make passes over the deferred mail while the node drains. Runs until cancelled."""
+        """Offer the deferred mail to peers again and again while the node drains. Runs until cancelled.
+
+        The pause between two passes doubles while the amount of deferred mail stays the same.
+        """
         pause_s = PAUSE_FIRST_S
-        before = 0
+        previous_count = 0
         while True:
             await self._wanted.wait()
             try:
-                left = await self._pass()
+                deferred_count = await self._pass()
             except StoreError as error:
                 # Event drain.claim_failed: A draining node could not load its deferred mail.
                 log.error("drain.claim_failed", reason=str(error))
-                left = before
-            pause_s = PAUSE_FIRST_S if left != before else min(PAUSE_MAX_S, 2 * pause_s)
-            before = left
+                deferred_count = previous_count
+            pause_s = PAUSE_FIRST_S if deferred_count != previous_count else min(PAUSE_MAX_S, 2 * pause_s)
+            previous_count = deferred_count
             await asyncio.sleep(pause_s)
 
     async def _pass(self) -> int:

@@ -81,6 +81,7 @@ class Reclassifier:
         with self._dispatcher.checking_classes(lambda claim: _plan(context.configuration.classifier, claim, False)):
             await self._note("")  # a node that stops half way begins again at its next start
             while not self._wanted.is_set():
+                # Mail that a peer may already have is not split until that peer has had time to confirm it.
                 splits_in_doubt = context.now() - began >= context.configuration.queue.in_doubt_hold_s
                 if not await self._round(classifier, moved, splits_in_doubt=splits_in_doubt):
                     await self._note(classifier.table.digest())
@@ -113,6 +114,7 @@ class Reclassifier:
         return misplaced or self._dispatcher.contains(is_misplaced)
 
     async def _sort_memory(self, classifier: Classifier, moved: Counter[str], splits_in_doubt: bool) -> bool:
+        """Store new classes for the waiting deliveries in memory that need them. Return True if there were any."""
         taken = self._dispatcher.take_out(lambda claim: _plan(classifier, claim, splits_in_doubt) is not None)
         items = [replace(classifier.regroup(waiting.claim), notes=tuple(waiting.notes)) for waiting in taken]
         await self._regroup(items, moved, taken)

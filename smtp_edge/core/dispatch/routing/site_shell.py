@@ -68,10 +68,10 @@ class SiteShell:
                 for hop in self._engine.take_lookups():
                     self._spawn(self._look_up(hop))
                 served_at = self._now()
-                more = self.give_turns()
+                has_more_turns = self.give_turns()
                 if served_at >= self._report_at:
                     self._report(served_at)
-                until = served_at if more else min(self._report_at, sites.next_timer(served_at) or math.inf)
+                until = served_at if has_more_turns else min(self._report_at, sites.next_timer(served_at) or math.inf)
                 timer = asyncio.get_running_loop().call_later(max(0.005, until - self._now()), self._news.set)
                 try:
                     await self._news.wait()
@@ -82,7 +82,11 @@ class SiteShell:
                 task.cancel()
 
     def give_turns(self) -> bool:
-        """Offer the free connections to the waiting domains in turn. Return True if that was broken off early."""
+        """Offer the free connections to the waiting domains in turn.
+
+        After `IDLE_TURNS_MAX` turns in a row that start no attempt, stop and return True, so that the caller can let
+        other work run before it continues.
+        """
         sites = self._engine.sites
         idle_turns = 0
         while idle_turns < IDLE_TURNS_MAX and (hop := self._engine.next_turn(self._now())) is not None:

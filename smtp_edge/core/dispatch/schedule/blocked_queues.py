@@ -37,7 +37,10 @@ class BlockedQueues:
         self._next_pass_at = -math.inf
 
     def ask_again(self, *, recovered: Collection[str] = ()) -> None:
-        """Try again to start attempts for all waiting queues. The back-offs from the `recovered` hops end."""
+        """Try again to start attempts for all waiting queues. The back-offs from the `recovered` hops end.
+
+        Such passes are limited in rate. If the last one was too recent, a single one is scheduled for later.
+        """
         if not self._queues:
             return
         self._recovered.update(recovered)
@@ -76,9 +79,11 @@ class BlockedQueues:
         self._serve_all()
 
     def _serve_all(self) -> None:
-        """Make a pass over the queues, and set the earliest time for doing so again.
+        """Try to start attempts for the waiting queues, after ending their back-offs from hops that have recovered.
 
-        With many queues that time is later, because a freed connection matters to few of them.
+        Two things bound the cost with many queues. The next pass is put off in proportion to their number. And
+        `thin_out` keeps only a random sample of the queues that wait for MX hosts, because each of those is served
+        anyway when its domain's turn comes.
         """
         now = self._context.now()
         if len(self._queues) > FEW_QUEUES:
@@ -92,13 +97,17 @@ class BlockedQueues:
 
 
 def thin_out(queues: list[ClassQueue], rng: random.Random) -> list[ClassQueue]:
-    """Return the queues for a pass over all waiting mail, with only a sample of those that wait for MX hosts."""
+    """Return the queues for a pass over all waiting mail, with only a sample of those that wait for MX hosts.
+
+    There can be thousands of those, and each is served anyway when its domain's turn comes. The sample only serves to
+    notice that their mail could take another path.
+    """
     if len(queues) <= DOMAINS_PER_PASS_MAX:
         return queues
-    of_domains = [queue for queue in queues if _is_woken(queue)]
-    if len(of_domains) <= DOMAINS_PER_PASS_MAX:
+    awaiting_mx = [queue for queue in queues if _is_woken(queue)]
+    if len(awaiting_mx) <= DOMAINS_PER_PASS_MAX:
         return queues
-    return [queue for queue in queues if not _is_woken(queue)] + rng.sample(of_domains, DOMAINS_PER_PASS_MAX)
+    return [queue for queue in queues if not _is_woken(queue)] + rng.sample(awaiting_mx, DOMAINS_PER_PASS_MAX)
 
 
 def _is_woken(queue: ClassQueue) -> bool:

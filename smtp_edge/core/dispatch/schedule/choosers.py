@@ -47,7 +47,11 @@ class Choosers:
         self._expansions = RunningExpansions(context, committer, serve_all)
 
     def choose(self, queue: ClassQueue, waiting: WaitingDelivery, constraints: Constraints) -> Choice | RouteQuestion:
-        """Return the answer for a delivery of `queue`, or the question that the `route` sinks must answer first."""
+        """Return where a delivery goes or why it waits, or else a question that the routing plugins must answer.
+
+        Without such plugins, the built-in router chooses. For mail that has never been attempted, its choice may also
+        cover the deliveries that wait behind this one.
+        """
         context = self._context
         class_id = queue.key.class_id
         if class_id == EXPANSION:
@@ -56,14 +60,15 @@ class Choosers:
             return _bounce_refused(waiting)
         if class_id == EVENTS_CLASS and context.configuration.classifier.table.find_class(class_id) is None:
             return NO_EVENT_ROUTE
+        # An operator is moving the delivery to this hop.
         if waiting.only:
             return Route((NextHop(waiting.only),))
         context.observer.note_backlog(class_id)
-        mesh = context.configuration.sinks.mesh
-        if mesh is None:
+        built_in_router = context.configuration.sinks.mesh
+        if built_in_router is None:
             return self._sinks.build_question(queue, waiting, constraints)
         request = make_request(waiting, constraints, context.now())
-        answer, count = mesh.choose(request, len(queue.get_line(waiting).deliveries) if waiting.fresh else 1)
+        answer, count = built_in_router.choose(request, len(queue.get_line(waiting).deliveries) if waiting.fresh else 1)
         return Send(answer.hops[0].hop, count, answer.hint) if isinstance(answer, Route) else answer
 
     def _expand(self, queue: ClassQueue, waiting: WaitingDelivery) -> Choice:

@@ -38,9 +38,9 @@ class Overspill:
         If the share is full, the line's last delivery goes back to disk. That is skipped for a delivery which has just
         been loaded from this line's part on disk.
         """
-        number = find_line(waiting.lane_key[2])
-        if number and number == line.need.number:
-            if _may_extend(queue, line):  # the line is older than this process
+        stored_line_number = find_line(waiting.lane_key[2])
+        if stored_line_number and stored_line_number == line.need.number:
+            if _may_extend(queue, line):  # part of the line is on disk already, as after a restart
                 self._extend(queue, line)
         elif line.extends_to_disk and not line.blocked.whole_class:
             self.label(waiting, line.need)

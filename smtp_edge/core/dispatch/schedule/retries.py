@@ -40,7 +40,10 @@ class RetryLimits:
         """The number of retries that are under way, by hop id."""
 
     def admits(self, hop_id: str, *, inflight: int, free: int) -> bool:
-        """Return True if one more retry may begin at a hop with `inflight` transactions and `free` slots."""
+        """Return True if one more retry may begin at a hop with `inflight` transactions and `free` slots.
+
+        At a busy host that has deferred mail, retries leave the last free slot to other mail.
+        """
         limit = self._limits.get(hop_id)
         if limit is None or not inflight:
             return True

@@ -110,7 +110,7 @@ class Scheduler:
                 queue = self._queues.open(waiting.queue_key)
                 touched.append(queue)
                 was_blocked |= bool(queue.lines)
-            if waiting.prefer_until > waiting.since:  # the time for asking the peer that may have it is running
+            if waiting.prefer_until > waiting.since:  # a peer may already have it, and must be asked soon
                 queue.put_first(waiting)
             else:
                 queue.add(waiting)
@@ -123,7 +123,7 @@ class Scheduler:
             return
         waiting.since = self._context.now()
         queue = self._queues.open(waiting.queue_key)
-        if waiting.throttles > 1:  # the limit may be this message's own, so other mail should test the host
+        if waiting.throttles > 1:  # the limit may apply to this message alone, so other mail goes first
             queue.add(waiting)
         else:
             queue.put_first(waiting)
@@ -157,6 +157,7 @@ class Scheduler:
                 self._turns.add([queue], last=queue.stepped_back)
                 asyncio.get_running_loop().call_soon(self.serve)
                 return
+            # A scan that is waiting for a routing plugin is only told to look at the blocked mail again.
             if queue.scanning:
                 queue.changed = True
             else:
@@ -201,6 +202,7 @@ class Scheduler:
         The result is None if the delivery has left the queue, as for alias expansion, or must be asked about again.
         `answers` caches, for one scan, the reasons for waiting that hold for the whole class.
         """
+        # The delivery waits while another node may have taken it over, or its outcome could not be stored.
         if not self._context.store.may_attempt(waiting.queue_id):
             return NOT_SURE
         if self._context.configuration.route_lifetimes.has_any and self._is_overdue(waiting):
@@ -209,8 +211,8 @@ class Scheduler:
         if forbidden is not None and forbidden.total:
             return replace(Blocked.by(forbidden.answer), retry_in_s=self._context.configuration.queue.retry_first_s)
         constraints = find_constraints(waiting, self._context.now(), forbidden.hops if forbidden is not None else ())
-        shared = None if waiting.only else answers.get(constraints)
-        choice = shared or self._choosers.choose(queue, waiting, constraints)
+        cached = None if waiting.only else answers.get(constraints)
+        choice = cached or self._choosers.choose(queue, waiting, constraints)
         if isinstance(choice, RouteQuestion):
             choice = yield choice
             if self._find_forbidden(waiting) != forbidden:  # a reload has changed the routes
@@ -219,6 +221,7 @@ class Scheduler:
             return None
         if isinstance(choice, Route):
             return self._choose_named(queue, waiting, choice)
+        # No plugin has named a hop this time, so those that were named earlier no longer apply.
         waiting.named = ()
         if isinstance(choice, Send):
             waiting.passed = ()
@@ -247,9 +250,9 @@ class Scheduler:
             return blocked
         if answer.obstacle in (Obstacle.BACKING_OFF, Obstacle.IN_DOUBT):
             return blocked
-        hop_ids = waiting.list_directed()
-        if len(waiting.passed) < len(hop_ids) <= PASSED_MAX:
-            waiting.passed = hop_ids
+        named_so_far = waiting.list_directed()
+        if len(waiting.passed) < len(named_so_far) <= PASSED_MAX:
+            waiting.passed = named_so_far
             return None
         return replace(blocked, retry_in_s=blocked.retry_in_s or context.configuration.queue.retry_first_s)
 
@@ -309,7 +312,7 @@ class Scheduler:
         self.overspill.note_joined(queue, line, waiting)
 
     def _find_need(self, waiting: WaitingDelivery, blocked: Blocked) -> Need:
-        """Return what a delivery needs that has got this answer."""
+        """Return the key of the line in which a blocked delivery waits: the hops that it may and may not use."""
         note = waiting.claim.delivery.wait.refusal
         hop_ids = [note.stay_at] if note is not None and note.stay_at else sorted(hop.id for hop in waiting.named)
         return Need(find_constraints(waiting, self._context.now()), tuple(hop_ids), blocked.closed, blocked.awaits)
@@ -317,7 +320,10 @@ class Scheduler:
     # -- deliveries that get a hop -------------------------------------------------------------------------------------
 
     def _send(self, queue: ClassQueue, waiting: WaitingDelivery, choice: Send) -> bool:
-        """Start an attempt at the chosen hop, unless other mail comes first. Return True if that ends the turn."""
+        """Start an attempt at the chosen hop, or make the delivery wait if the hop cannot take it after all.
+
+        Queues take turns while several have mail. Return True if this queue's turn is over.
+        """
         target = self._context.target_of(choice.hop_id)
         if target is None:
             self._hold_back(queue, waiting, _describe_unknown(choice.hop_id))
@@ -407,6 +413,7 @@ class Scheduler:
         key = attempts[0].waiting.queue_key
         hop = attempts[0].hop
         retries = self._queues.get(key) if attempts[0].waiting.retry else None
+        # A host has deferred a retry again, so this queue of retries pauses in favour of other mail.
         if retries is not None and any(is_deferral(attempt.result) for attempt in attempts):
             self._retry_turns.pause(retries)
         try:
@@ -421,7 +428,10 @@ def _describe_unknown(hop_id: str) -> Blocked:
 
 
 def _compute_review_s(line: Line) -> float:
-    """Return after how long a delivery that has just been asked about is asked about again, wherever it is in line."""
+    """Return the seconds until a blocked delivery is routed again, even if it is not the first in its line.
+
+    The time grows with the line, to bound the CPU cost. If the whole class is blocked, trying the first is enough.
+    """
     if line.blocked is NOT_SURE:  # the store confirms single messages, and asking it costs little
         return 0.0
     return math.inf if line.blocked.whole_class else len(line.deliveries) / REVIEWS_PER_S

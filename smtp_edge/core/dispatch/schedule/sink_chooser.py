@@ -120,7 +120,7 @@ class SinkChooser:
         """Convert a routing plugin's answer into the scheduler's choice. None means there is nothing left to do."""
         queue = question.queue
         waiting = question.waiting
-        if waiting not in queue or self._context.tasks.stopping:  # an order may have taken it out
+        if waiting not in queue or self._context.tasks.stopping:  # an operator may have removed it meanwhile
             return None
         if isinstance(answer, Exception):
             queue.remove(waiting)

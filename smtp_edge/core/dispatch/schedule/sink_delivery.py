@@ -69,16 +69,17 @@ async def deliver(
 
 
 async def depart(chain: SinkChain, envelope: Envelope, failures: int = 0) -> Envelope | AttemptResult:
-    """Return the envelope with which a delivery leaves, or the result of its attempt if a `depart` sink fails.
+    """Let the `depart` plugins rewrite the envelope of an outgoing message, and return the new envelope.
 
-    `failures` is how often sinks have failed for this delivery before.
+    If a plugin fails, return the result of the failed attempt instead. `failures` is how often plugins have failed for
+    this delivery before.
     """
     chain.acquire()
     try:
         for binding in chain.departures:
-            if seen := binding.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):
-                answer = await binding.ask("depart", binding.sink.depart(narrowed(envelope, seen)), Envelope)
-                envelope = envelope if answer is None else _readdress(binding, envelope, seen, answer)
+            if matching := binding.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):
+                answer = await binding.ask("depart", binding.sink.depart(narrowed(envelope, matching)), Envelope)
+                envelope = envelope if answer is None else _readdress(binding, envelope, matching, answer)
     except SinkFailure as failure:  # nothing was sent, so the next hop is neither in doubt nor to blame
         result = _failed(binding, envelope.recipients, failures, failure)
         return replace(result, kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
@@ -188,7 +189,10 @@ def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, fa
 
 
 def _sum_up(binding: Binding, answers: Sequence[tuple[Recipient, Answer]], took_s: float) -> AttemptResult:
-    """Combine the answers for all recipients into the result of the attempt."""
+    """Combine the answers for all recipients into the result of the attempt.
+
+    The answers come from a delivery plugin. Each is a reply, or an order to hold the recipient in quarantine.
+    """
     replies = tuple(None if isinstance(answer, Quarantine) else answer for _, answer in answers)
     held = tuple((recipient, answer.reason) for recipient, answer in answers if isinstance(answer, Quarantine))
     kind, reply = _judge([reply for reply in replies if reply is not None], has_held=bool(held))
@@ -210,7 +214,10 @@ def _sum_up(binding: Binding, answers: Sequence[tuple[Recipient, Answer]], took_
 
 
 def _judge(replies: Sequence[Reply], *, has_held: bool) -> tuple[OutcomeKind, Reply | None]:
-    """Return how an attempt has ended, with its best reply if it has succeeded and otherwise its worst."""
+    """Sum up a delivery plugin's replies as the attempt's outcome, with the best reply or else the worst refusal.
+
+    The plugin counts as unavailable only if every reply reports an outage, and it has quarantined no recipient.
+    """
     if not replies:
         return OutcomeKind.MESSAGE_REFUSED, None
     best = min(replies, key=lambda reply: reply.code)

@@ -55,6 +55,7 @@ class Sweeper:
                 self._scheduler.overspill.extend_if_slow(queue, line, now)
                 if line.deliveries and line.has_stalled(now):
                     self._relieve(queue, line, now, has_spare_memory=has_spare_memory)
+        # Of the many queues that may wait for MX hosts a sample is enough, as each is served at its domain's turn.
         queues = thin_out(self._queues.all(), self._context.rng)
         for queue in queues:
             queue.recall_due(now)
@@ -68,7 +69,8 @@ class Sweeper:
         """
         class_id = queue.key.class_id
         if line.blocked.behind_other_mail and not line.need.hops and self._context.observer.is_cut_off(class_id):
-            # Only the retry of a dead host is ahead of this mail, which would come back from disk in seconds.
+            # Every path has failed, so this mail waits for a recovery and not for its turn, and can stay on disk
+            # longer.
             line.blocked = CUT_OFF
         if queue.key.kind is QueueKind.RETRY and line.blocked.behind_other_mail:
             self._scheduler.promote(queue, line.deliveries[0])

@@ -56,6 +56,7 @@ class Turns:
             return None
         place = heapq.heappop(self._ready)
         self._listed.remove(place.queue)
+        # A queue that has let all others go first may exceed its priority's share of a hop in this turn.
         place.queue.stepped_back = place.has_stepped_back
         return place.queue
 

@@ -107,18 +107,20 @@ class ClaimCommitter:
     def settle(self, settled: Sequence[tuple[Attempt, Settlement]]) -> None:
         """Store the outcomes of finished attempts.
 
-        A message that was relayed without ever being stored needs no write, unless features add to its outcome.
+        A message that was relayed while its client waited was never stored, and needs no write unless it causes
+        delivery events. Simple outcomes of stored mail are gathered into one transaction. The rest are written singly.
         """
-        passed = []
+        never_stored = []
         classifier = self._context.configuration.classifier
-        additions = self._context.hooks.settling
+        event_hooks = self._context.hooks.settling
         for attempt, settlement in settled:
             waiting = attempt.waiting
             if 0 < waiting.prefer_until <= attempt.began and attempt.result.kind is OutcomeKind.IN_DOUBT:
-                self._active.forget_doubts([waiting.key])  # the earlier wait had ended, and this reply needs its own
+                # Another reply was lost, so the wait for that hop starts anew.
+                self._active.forget_doubts([waiting.key])
             try:
-                if (not additions or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
-                    passed.append((waiting, settlement))
+                if (not event_hooks or attempt.hop.kind is PEER) and self._context.store.settle_relayed(settlement):
+                    never_stored.append((waiting, settlement))
                 elif _may_gather(waiting, settlement) and not self._context.store.is_passing(settlement.queue_id):
                     self._gather(attempt, settlement)
                 else:
@@ -126,8 +128,8 @@ class ClaimCommitter:
                     self.run_for(waiting, work, attempt, reads_mail=bool(settlement.reports))
             except Exception as error:
                 self.fail(waiting, error, attempt)
-        if passed:
-            self._note_settled(passed)
+        if never_stored:
+            self._note_settled(never_stored)
 
     def park(self, waiting: WaitingDelivery, answer: Unreachable) -> None:
         """Defer a delivery that has no next hop now, or bounce it if `answer` says that it never will."""
@@ -256,13 +258,13 @@ class ClaimCommitter:
         group = self._gathered.pop(is_relayed)
         at = context.clock()
         try:
-            ends = [(one.waiting, context.hooks.complete(one.waiting.claim, end, at)) for one, end in group]
-            settled = await self._store([end for _, end in ends])
+            outcomes = [(one.waiting, context.hooks.complete(one.waiting.claim, end, at)) for one, end in group]
+            settled = await self._store([end for _, end in outcomes])
         except Exception:
             for attempt, end in group:
                 self.run_for(attempt.waiting, self.write(attempt.waiting, end), attempt, reads_mail=False)
         else:
-            self._note_written(ends, settled)
+            self._note_written(outcomes, settled)
 
     async def _store(self, settlements: Sequence[Settlement]) -> Settled:
         """Commit the outcomes of deliveries, with the bounces and delivery events (`reports`) that they cause.
@@ -301,8 +303,8 @@ class ClaimCommitter:
         classifier = context.configuration.classifier
         at = context.clock()
         blocked = Blocked.of(answer)
-        is_unknown = blocked.pause is Pause.BY_AGE and classifier.table.find_class(claim.delivery.class_id) is None
-        if is_unknown and (plan := classifier.plan(claim)):
+        lacks_class = blocked.pause is Pause.BY_AGE and classifier.table.find_class(claim.delivery.class_id) is None
+        if lacks_class and (plan := classifier.plan(claim)):
             return replace(plan, notes=tuple(waiting.notes))  # it was classified by another node's routes
         age_s = waiting.compute_age_s(at)
         objections = claim.delivery.wait.objections
@@ -330,7 +332,8 @@ class ClaimCommitter:
             route_failures = claim.delivery.wait.route_failures
         if parking.wait is None:
             return parking
-        # Mail for MX hosts that block this node does not count, because it must not go from one address to the next.
+        # Mail that exits refuse may later return to nodes that it has visited, to try their exits. Mail for MX hosts
+        # that block this node may not, because it must not try one sending address after another.
         is_refused = blocked.cause is WaitReason.EXITS_REFUSE or bool(objections)
         wait = replace(
             parking.wait,
@@ -349,13 +352,18 @@ class ClaimCommitter:
         if pause is Pause.BY_AGE or isinstance(answer, AwaitsServer):
             return policy.pause_at_age_s(age_s, context.store.entries_count)
         pause_s = context.configuration.queue.retry_first_s if answer.retry_in_s is None else answer.retry_in_s
+        # Random pauses spread the retries, so that some message is always due soon to test the exit.
         if pause is Pause.SPREAD:
             spread_s = max(2 * age_s, context.store.entries_count / LOOKS_PER_S)
             pause_s += context.rng.random() * min(spread_s, policy.max_s)
         return pause_s
 
     async def _commit(self, ending: Settlement | Reclassification, insist: bool) -> Settled | None:
-        """Write to the store, and repeat that while the disk refuses. Returns None if the node stops first."""
+        """Write to the store, and repeat that while the disk refuses. Returns None if the node stops first.
+
+        An unexpected exception is raised, and so is an error that a seemingly healthy store keeps giving, because both
+        suggest a bug. With `insist`, the write is repeated in these cases too.
+        """
         context = self._context
         refusals = 0
         while True:
@@ -387,16 +395,18 @@ class ClaimCommitter:
             self._fetcher.note_unclaimed()
         tally = self._context.store.tally
         at = self._context.clock()
-        if not settled.was_stored:  # the store has counted what was cut through
+        if not settled.was_stored:  # the store itself counts mail that was relayed without being stored
             return
         for waiting, end in ends:
-            if not (waiting.early and end.state is DeliveryState.DEFERRED):  # an early offer is no deferral
+            # Deferred mail that was only offered to a peer before its retry time is not counted as deferred again.
+            if not (waiting.early and end.state is DeliveryState.DEFERRED):
                 tally.add_settled(waiting.claim, end, at)
 
     def _note_settled(self, settled: Sequence[tuple[WaitingDelivery, Settlement]]) -> None:
         """Remove deliveries of one class from memory after their outcomes are stored; update counters and sinks."""
+        # Delivery events pass through the queue too, but are not counted as mail.
         is_mail = not settled[0][0].claim.entry.has_events
-        tell = is_mail and self._reports.wanted("outcome")
+        tells_plugins = is_mail and self._reports.wanted("outcome")
         for waiting, settlement in settled:
             self._active.leave(waiting)
             # Once no peer may hold an unconfirmed copy, the deadline for asking that peer again is dropped.
@@ -408,7 +418,7 @@ class ClaimCommitter:
                 self._context.counters.deferred += is_mail
             elif settlement.state.final:
                 self._context.counters.failed += is_mail
-            if tell:
+            if tells_plugins:
                 try:
                     for outcome in _describe_outcomes(waiting, settlement):
                         self._reports.tell(outcome)
@@ -424,6 +434,7 @@ class ClaimCommitter:
 def _plan_unchanged(waiting: WaitingDelivery) -> Settlement:
     """Build the queue update that returns a delivery to disk without counting an attempt or changing its retry time."""
     notes = tuple(waiting.notes)
+    # Refusals that the delivery has met since it was loaded are stored with it.
     wait = waiting.claim.delivery.wait if waiting.refused_by and not waiting.early else None
     return Settlement(
         *waiting.key, waiting.claim.token, DeliveryState.QUEUED, wait=wait, notes=notes, lane=_find_new_lane(waiting)

@@ -58,6 +58,7 @@ class JointBounces:
         key = entry.envelope.sender, first_id
         is_part = first_id != entry.queue_id or len(claim.delivery.recipients) < len(entry.envelope.recipients)
         has_failed = any(result.action is RecipientAction.FAILED for result in settlement.told)
+        # Bounces are merged only if there are routing plugins, which split messages by recipient.
         may_join = is_part and has_failed and context.configuration.sinks.mesh is None
         if may_join and (failures := self._open.get(key)) and len(failures.parts) < PARTS_MAX:
             failures.parts.append((claim, settlement))
@@ -82,8 +83,13 @@ class JointBounces:
                 await self._context.tasks.pause(PAUSE_S)
                 queue_ids = {key[1], *(claim.entry.queue_id for claim, _ in failures.parts)}
                 histories = filter(None, [await self._context.store.history(queue_id) for queue_id in queue_ids])
-                busy = {(it.queue_id, it.copy) for one in histories for it in one.deliveries if it.state in UNDER_WAY}
-                if busy <= {(settlement.queue_id, settlement.copy) for _, settlement in failures.parts}:
+                unfinished = {
+                    (delivery.queue_id, delivery.copy)
+                    for history in histories
+                    for delivery in history.deliveries
+                    if delivery.state in UNDER_WAY
+                }
+                if unfinished <= {(settlement.queue_id, settlement.copy) for _, settlement in failures.parts}:
                     return
         except StoreError:  # the write that follows is repeated until the store works
             return
@@ -95,9 +101,9 @@ class JointBounces:
         entries = [claim.entry for claim, _ in failures.parts]
         first = failures.parts[0][1]
         entry = max(entries, key=lambda it: it.client.startswith(EXPANSION))  # its bounce conceals aliases' targets
-        told = [result for _, settlement in failures.parts for result in settlement.told]
+        results = [result for _, settlement in failures.parts for result in settlement.told]
         reporter = self._context.configuration.reporting.reporter
-        failures.bounce = build_dsn(reporter, entry, told, at=self._context.clock())
+        failures.bounce = build_dsn(reporter, entry, results, at=self._context.clock())
         assert failures.bounce is not None  # each part had a report of its own
         return _refer_to(first, failures.bounce)
 

@@ -126,29 +126,29 @@ def plan_settlement(
     if may_go_on and _goes_on_at_once(claim, hop, result, notes, at):
         return None
     relayed, refused, remaining = _sort_recipients(claim, hop, result, spared=spared)
-    following = _next_state(claim, result, relayed, remaining, reporting, at, rng)
+    next_state = _next_state(claim, result, relayed, remaining, reporting, at, rng)
     last_replies = _find_last_replies(claim, result, remaining)
     wants_success = _successes(hop, result, [done.recipient for done in relayed])
-    told = [*refused, *(done for done in relayed if done.recipient in wants_success)]
-    told += _report_remaining(result, following, last_replies)
-    reports, report_notes = _report(claim, told, reporting, at)
-    last = next(filter(None, last_replies.values()), None) if remaining else result.reply
-    wait = record_attempt(claim, result, last)
-    if following.state is DeliveryState.HELD:
+    to_report = [*refused, *(done for done in relayed if done.recipient in wants_success)]
+    to_report += _report_remaining(result, next_state, last_replies)
+    reports, report_notes = _report(claim, to_report, reporting, at)
+    last_reply = next(filter(None, last_replies.values()), None) if remaining else result.reply
+    wait = record_attempt(claim, result, last_reply)
+    if next_state.state is DeliveryState.HELD:
         wait = _hold_for_sink(wait, result)
-    state, wait = _hold_untold_report(claim, following.state, wait, report_notes)
+    state, wait = _hold_untold_report(claim, next_state.state, wait, report_notes)
     fates = _list_fates(result, relayed, refused, last_replies, state)
     return Settlement(
         *claim.key,
         claim.token,
         state,
-        recipients=following.recipients,
-        next_attempt_at=following.next_attempt_at,
+        recipients=next_state.recipients,
+        next_attempt_at=next_state.next_attempt_at,
         hop=hop.id,
         reply=wait.summary,
         wait=wait,
         in_doubt_hop="" if state.final else _hop_in_doubt(claim, hop, result),
-        delay_notified=claim.delivery.delay_notified or following.notifies_delay,
+        delay_notified=claim.delivery.delay_notified or next_state.notifies_delay,
         notes=(
             *notes,
             note_of_attempt(hop, result, at, claim.delivery.recipients),
@@ -157,7 +157,7 @@ def plan_settlement(
             *report_notes,
         ),
         reports=reports,
-        told=tuple(told),
+        told=tuple(to_report),
         fates=fates,
         delivered=result.delivered,
     )
@@ -167,15 +167,16 @@ def _report_remaining(
     result: AttemptResult, following: NextState, last_replies: Mapping[Recipient, Reply | None]
 ) -> list[RecipientResult]:
     """Return what the sender is told of the remaining recipients: that they have expired, are delayed, or nothing."""
-    author = _author(result)
+    remote_host = _author(result)
     replies = last_replies.items()
     if following.state is DeliveryState.EXPIRED:
-        over = _lifetime_over(result.reason)
+        expiry_reply = _lifetime_over(result.reason)
         return [
-            RecipientResult(who, RecipientAction.FAILED, last or over, author) for who, last in last_replies.items()
+            RecipientResult(who, RecipientAction.FAILED, last or expiry_reply, remote_host)
+            for who, last in last_replies.items()
         ]
     if following.notifies_delay:
-        return [RecipientResult(who, RecipientAction.DELAYED, last, author) for who, last in replies]
+        return [RecipientResult(who, RecipientAction.DELAYED, last, remote_host) for who, last in replies]
     return []
 
 
@@ -230,7 +231,10 @@ def _list_fates(
 
 
 def _note_parts(hop: Hop, result: AttemptResult, at: datetime) -> list[HistoryNote]:
-    """Build a history line for each further transaction in which a smart host has accepted some recipients."""
+    """Build the extra history lines for a message whose recipients a smart host took in several transactions.
+
+    The attempt's own line has only one of the positive replies, so each other one gets a line here.
+    """
     if hop.kind is not HopKind.SMART_HOST or result.delivered:
         return []
     accepted = (reply for reply in result.replies if reply is not None and reply.positive)
@@ -241,7 +245,10 @@ def _note_parts(hop: Hop, result: AttemptResult, at: datetime) -> list[HistoryNo
 def _note_fates(
     claim: Claim, hop: Hop, result: AttemptResult, fates: Sequence[RecipientFate], at: datetime
 ) -> list[HistoryNote]:
-    """Build a history line for each group of recipients that was not relayed, which `smtpmesh why` shows."""
+    """Build the history lines that `smtpmesh why` shows for recipients that were not relayed.
+
+    Each of the `fates` is a group of recipients with the same outcome and reply, and gets one line.
+    """
     readings = dict(zip(claim.delivery.recipients, result.readings, strict=False))
     notes = []
     for fate in [fate for fate in fates if fate.state is not DeliveryState.RELAYED][:FATES_MAX]:
@@ -312,7 +319,7 @@ def plan_parking(
     claim = replace(claim, entry=reporting.apply_lifetime(claim.entry, claim.delivery))
     state = DeliveryState.DEFERRED
     action = RecipientAction.FAILED
-    delayed = False
+    warns_of_delay = False
     if for_good.startswith("2"):
         notes = (*notes, HistoryNote(at, "removed", reply=reason))
         return Settlement(*claim.key, claim.token, DeliveryState.FAILED, reply=reason, attempted=False, notes=notes)
@@ -326,11 +333,11 @@ def plan_parking(
     else:
         reply = Reply(451, reword_for_sender(reason), "4.4.1")
         action = RecipientAction.DELAYED
-        delayed = _delay_due(claim, reporting, at)
-    told = []
-    if state is not DeliveryState.DEFERRED or delayed:
-        told = [RecipientResult(recipient, action, reply) for recipient in claim.delivery.recipients]
-    reports, report_notes = _report(claim, told, reporting, at)
+        warns_of_delay = _delay_due(claim, reporting, at)
+    to_report = []
+    if state is not DeliveryState.DEFERRED or warns_of_delay:
+        to_report = [RecipientResult(recipient, action, reply) for recipient in claim.delivery.recipients]
+    reports, report_notes = _report(claim, to_report, reporting, at)
     event = "held" if state is DeliveryState.DEFERRED else state.value
     wait = Wait(cause, reason)
     if state is DeliveryState.DEFERRED:  # without an attempt, what the last one has shown still holds
@@ -346,10 +353,10 @@ def plan_parking(
         wait=wait,
         attempted=False,
         in_doubt_hop=claim.delivery.in_doubt_hop,
-        delay_notified=claim.delivery.delay_notified or delayed,
+        delay_notified=claim.delivery.delay_notified or warns_of_delay,
         notes=(*notes, HistoryNote(at, event, reply=wait.summary if wait.holds else reason), *report_notes),
         reports=reports,
-        told=tuple(told),
+        told=tuple(to_report),
     )
 
 
@@ -399,7 +406,11 @@ def _exceptions(recipients: Sequence[Recipient], result: AttemptResult) -> list[
 
 
 def _goes_on_at_once(claim: Claim, hop: Hop, result: AttemptResult, notes: Sequence[HistoryNote], at: datetime) -> bool:
-    """Return True if another hop may be tried now, because the hop failed or cannot take such a message."""
+    """Return True if another hop may be tried now, because the hop failed or cannot take such a message.
+
+    A hop that lacks a needed SMTP extension (`unable`) is passed over only the first time, which prevents a loop. After
+    a failure, no recipient may have a final reply, because that would have to be stored first.
+    """
     if at >= claim.entry.expires_at:
         return False
     if result.unable and hop.kind is not HopKind.MX:  # all MX hosts were tried already
@@ -412,7 +423,10 @@ def _goes_on_at_once(claim: Claim, hop: Hop, result: AttemptResult, notes: Seque
 def _sort_recipients(
     claim: Claim, hop: Hop, result: AttemptResult, *, spared: Container[int]
 ) -> tuple[list[RecipientResult], list[RecipientResult], tuple[Recipient, ...]]:
-    """Split the recipients into those that were relayed, those that bounce, and those that remain."""
+    """Split the recipients into those that were relayed, those that bounce, and those that remain.
+
+    `spared` has the indexes of the recipients that remain even after a 5yz reply.
+    """
     relayed: list[RecipientResult] = []
     refused: list[RecipientResult] = []
     remaining: list[Recipient] = []
@@ -468,11 +482,13 @@ def _next_state(
     left = None if len(remaining) == len(claim.delivery.recipients) else remaining
     if result.held and {recipient for recipient, _ in result.held} >= set(remaining):
         return NextState(DeliveryState.HELD, left)
-    doubted = claim.delivery.in_doubt_hop
-    soon = not doubted or doubted.startswith(f"{PEER}:")
+    # A lost final reply is retried soon, since a peer recognises the repeat. Any other host may deliver each copy, and
+    # so gets only one quick retry.
+    earlier_hop_in_doubt = claim.delivery.in_doubt_hop
+    soon = not earlier_hop_in_doubt or earlier_hop_in_doubt.startswith(f"{PEER}:")
     if result.kind is OutcomeKind.IN_DOUBT and soon and not result.own_reply:  # a sink's timeout follows the schedule
         return NextState(DeliveryState.DEFERRED, left, at + timedelta(seconds=IN_DOUBT_RETRY_S))
-    if claim.entry.has_events and relayed:  # the router cannot retry them, because the attempt counts as a success
+    if claim.entry.has_events and relayed:  # the endpoint took some delivery events, so the rest follow soon
         return NextState(DeliveryState.DEFERRED, left, at + timedelta(seconds=EVENTS_RETRY_S))
     next_at = reporting.policy.next_attempt_at(claim.delivery.attempts + 1, claim.entry.received_at, at, rng)
     next_at = reporting.limit_retry(claim.entry, claim.delivery, next_at)
@@ -485,7 +501,7 @@ def _delay_due(claim: Claim, reporting: Reporting, at: datetime) -> bool:
 
 
 def _quote_objections(result: RecipientResult, wait: Wait) -> RecipientResult:
-    """Return the result of a failed recipient with the objections of other hosts, as far as their words differ."""
+    """Add the refusals of other hosts to a failed recipient's result, so that its bounce quotes them too."""
     if not wait.objections or result.action is not RecipientAction.FAILED:
         return result
     others = [item for item in wait.objections if item.reply not in str(result.reply)]
