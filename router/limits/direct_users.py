@@ -21,9 +21,11 @@ PART_MIN_MPS = 10
 
 
 def count_users(limits: Iterable[Limit], connections_max: int | None) -> int | None:
-    """Return how many direct users suit an account, or None if any number does.
+    """Return how many nodes should connect to a provider's account themselves, or None if any number may.
 
-    `connections_max` is the limit on the connections of the whole cluster, if there is one. Quotas do not matter.
+    Small limits cannot be divided among many nodes. A rate gets `USERS_USUAL` nodes if it allows each a message, and
+    more only if each gets `PART_MIN_MPS` messages a second. Each node also needs one of the `connections_max`
+    connections that the whole cluster may open. Quotas do not matter.
     """
     counts = [] if connections_max is None else [connections_max]
     for limit in limits:

@@ -217,6 +217,7 @@ class LearnedRate:
         """
         if began < self._resume_seen_at:
             return  # the message was already under way when the last pause ended
+        # If all refused messages have one sender, the limit may be that sender's and not the host's.
         if self.paused_at is None:
             self.paused_at = now
             self._refusing_since = now
@@ -273,7 +274,8 @@ class LearnedRate:
             self.paused_at = None
             self._resume_seen_at = now
             self._refusing_s = 0.0
-            # A longer quiet time would keep mail from the backups, and has more likely ended an outage or a quota.
+            # If a time without any tests has ended this pause, the next pause gets one too. A very long one is not
+            # repeated, because it has more likely outlasted an outage or a quota than a lock-out.
             self._lockout_s = self._quiet_s if self._quiet_s < LONG_PAUSE_S else 0.0
             # A test after a long gap may have needed a new session, so that the host has counted it late.
             self.next_at = (now if was_closed else self._began_at) + cost / self.rate
@@ -296,7 +298,7 @@ class LearnedRate:
                 self.settled = 0.0
 
     def forget(self) -> None:
-        """End the pause and drop the learned rate."""
+        """Forget that the host has throttled: end any pause in sending, and drop the learned rate."""
         self.paused_at = None
         self.next_at = -math.inf
         self._not_before = -math.inf
@@ -304,7 +306,7 @@ class LearnedRate:
         self.drop()
 
     def drop(self) -> None:
-        """Drop the learned rate and the running measurement. A pause goes on."""
+        """Drop the learned rate and the running measurement, but do not end a pause in sending."""
         self.rate = math.inf
         self.settled = 0.0
         self._measuring = False
@@ -321,24 +323,25 @@ class LearnedRate:
             self._disturbed_until = after
 
     def merge_reports(self, others: Sequence[LimitUse], now: float, *, is_of_account: bool = False) -> None:
-        """Agree on one rate with the other nodes that have a backlog for the host, and share the tests of a pause.
+        """Move this node's learned rate to the mean of all nodes that have a backlog for the host.
 
-        Nodes that send at different rates keep colliding at a host with a low limit. At equal rates they fall into
-        step, because a refused node tries again until it finds a gap.
+        Nodes with different rates keep colliding at a host with a low limit, while equal rates fall into step. If this
+        node has paused after a refusal but the host takes the others' mail, its next test message goes sooner.
+        `is_of_account` says that the limit is for all nodes together.
         """
-        before = self._relays
+        previous_node_count = self._relays
         self._relays = 1 + len(others)
-        if is_of_account and self._relays < before:  # take over the parts of those that have finished
-            self.rate *= before / self._relays
+        if is_of_account and self._relays < previous_node_count:  # take over the parts of those that have finished
+            self.rate *= previous_node_count / self._relays
         rates = [use.rate_micro / MICRO for use in others if use.rate_micro and not use.paused]
         if rates and self.rate < math.inf and self.paused_at is None:  # the rate of a paused node is about to fall
             mean = (self.rate + sum(rates)) / (1 + len(rates))
             self.rate = min(self.rate, mean) if now < self._resumed_at + HEARD_S else mean
         takes_their_mail = not all(use.paused for use in others)
         if self.paused_at is not None and takes_their_mail and now >= self._not_before:
-            kept_s = CROWDED_S if self._crowded else 0.0
-            self._refusing_since = max(self._refusing_since, now - kept_s)
-            self._refusing_s = min(self._refusing_s, kept_s)
+            refusing_max_s = CROWDED_S if self._crowded else 0.0
+            self._refusing_since = max(self._refusing_since, now - refusing_max_s)
+            self._refusing_s = min(self._refusing_s, refusing_max_s)
             self.next_at = min(self.next_at, now + max(self._compute_trial_gap_s(), 1 / self.rate))
 
     def advertise(self, key: str) -> LimitUse:
@@ -357,6 +360,7 @@ class LearnedRate:
         else:
             self._slow_down()
         if (span_s := resumed_at - self._measured_at) >= max(MEASURE_S, MEASURE_MESSAGES / self.rate):
+            # A measurement is ignored if other nodes were still sharing the limit for most of it.
             if self._measured_at + span_s / 2 > self._disturbed_until:
                 self._use_measurement(span_s)
             self._begin_measurement(resumed_at)
@@ -403,9 +407,10 @@ class LearnedRate:
 
         It grows with the length of the pause, and with the number of nodes that test too.
         """
-        usual_s = 1 / (self.rate * self._relays)
-        shortest_s = max(TRIAL_MIN_S, usual_s * math.sqrt(self._relays) / 4)
-        if not (self.is_paced or self._is_for_one_sender):  # the mail of other senders would wait for nothing
+        cluster_gap_s = 1 / (self.rate * self._relays)
+        shortest_s = max(TRIAL_MIN_S, cluster_gap_s * math.sqrt(self._relays) / 4)
+        # Tests start slowly, unless a configured rate spaces them anyway, or only one sender seems to be throttled.
+        if not (self.is_paced or self._is_for_one_sender):
             shortest_s = max(shortest_s, min(1 / self.rate, TRIAL_FIRST_S) if self.settled else TRIAL_FIRST_S)
         by_pause_s = min(self._refusing_s * self._relays / 4, max(TRIAL_SOON_S, self._refusing_s / 15), TRIAL_MAX_S)
         return max(shortest_s, by_pause_s)

@@ -179,7 +179,7 @@ class Limiter:
     # -- recording -----------------------------------------------------------------------------------------------------
 
     def begin(self, now: float, recipients: int = 1) -> None:
-        """Count an attempt that begins."""
+        """Charge an attempt that begins to the learned rate, the configured rates (`paces`) and the quotas."""
         self.rate.is_paced = bool(self.paces)
         self.rate.begin(now, 0.0 if self.open_count else now - self._ended_at, self._count_units(recipients))
         self.open_count += 1
@@ -245,10 +245,12 @@ class Limiter:
             return
         self._refused_at = now
         self.rate.refuse(began, now, sender, long=ending is Ending.QUOTA, crowded=ending is Ending.CONNECTIONS)
+        # Some hosts prolong a lock-out with every attempt, so a long pause includes times without any.
         if ending is Ending.RATE and self._names_its_rate:
             self.rate.keep_quiet(now)
         if self.scope is None or self.rate.paused_at is None:
             return
+        # A message that was sent during the pause is weaker evidence, because the host may have locked this node out.
         if began <= self.rate.paused_at or self.was_on_standby:
             self.scope.refuse(began, self.open_count, now)
         else:
@@ -271,12 +273,17 @@ class Limiter:
             self.rate.measure_again(now + DRAIN_S)
 
     def advertise_scope(self, now: float) -> list[LimitUse]:
-        """Return this node's evidence on whom a learned rate applies to, or nothing if it was never refused."""
+        """Return the report from which the nodes judge whether a host limits the whole account or each address.
+
+        It also says whether the host refuses all mail of this node, and whether this node has mail with which to test
+        it. The list is empty if no refusal is on record.
+        """
         uses = self.scope.advertise() if self.scope is not None else []
         rate_micro = round(self.rate.settled * MICRO)
         paused = self.rate.is_closed(now)
         is_tester = self._tests_closed_host(now)
-        # The finding makes others stand by. A configured rate has its own rule for that.
+        # This flag makes the nodes leave the host to one of them. It is withheld if a rate is configured, which has its
+        # own rule for that, or if attempts keep failing for other reasons.
         is_of_account = self.is_of_account and not self.paces and self._failures < FAILURES_MAX
         return [
             replace(use, rate_micro=rate_micro, paused=paused, is_tester=is_tester, is_of_account=is_of_account)

@@ -77,7 +77,11 @@ class Pace:
         return self.limit.count / self._span_s
 
     def spend(self, cost: int, now: float) -> None:
-        """Count a message that begins now, and delay the next one in proportion to `cost`."""
+        """Count a message that begins now, and delay the next one in proportion to `cost`.
+
+        This node may send `part` messages in each period, and spaces them evenly.
+        """
+        # After a whole period without mail, a new burst begins.
         if now > self._sent.updated_at + self._span_s:
             self._started_at = now
             self._late_s = 0.0
@@ -98,9 +102,10 @@ class Pace:
             self.next_at += 0.5 / self.cluster_mps
 
     def note_opening(self, began: float, opening_s: float) -> None:
-        """Record that a message has waited for its session for `opening_s`, so that the host has counted it late.
+        """Delay the next message if one at the start of a burst has waited `opening_s` for its session to open.
 
-        The first messages of a burst all wait, and would fall into one period with later ones. Those are delayed too.
+        The host counts such a message late. Without the delay, it would fall into one period with later messages, and
+        together they would exceed the limit.
         """
         late_s = min(opening_s, self.limit.period_s) - MARGIN_SHARE * self.limit.period_s
         if self._started_at <= began < self._started_at + self._span_s and late_s > self._late_s:
@@ -154,7 +159,7 @@ class Pace:
         demand = round((self._sent.read(now) + waiting / self._sent.tau_s) * period_s)
         if waiting:  # a single message must not be rounded away, or it would never get a part
             demand = max(demand, 1)
-        if self.next_at > now:  # the gap after the last message is still to be paid from this node's part
+        if self.next_at > now:  # the node keeps its part until the gap after its last message is over
             demand = max(demand, min(self.part, equal_part))
         self._demand = min(demand, compute_demand_max(self.limit))
 

@@ -45,9 +45,10 @@ class RateScope:
         self._accepted_at.append(now)
 
     def refuse(self, began: float, others: int, now: float) -> None:
-        """Record that the host refused a message because of its rate. It may have counted `others` that are open.
+        """Record that the host refused a message because of its rate, while `others` attempts were under way.
 
-        The counts of mail accepted before a refusal later show whether the limit is the account's or each address's.
+        For time spans of several lengths, this keeps the fewest accepted messages that a refusal has followed, and the
+        most that were accepted. Comparing them among nodes shows whether the limit is the account's or each address's.
         """
         counts = [count + others for count in self._count_since(began)]
         self._fewest = tuple(map(min, counts, self._fewest or counts))
@@ -103,16 +104,17 @@ def _is_complete(use: LimitUse) -> bool:
 
 
 def _rules_out_period(addresses: Sequence[Sequence[LimitUse]], span: int) -> bool:
-    """Return True if an address was refused after far fewer messages in a span than a node was allowed to send.
+    """Return True if a limit for each IP address, counted over this time span, cannot explain a host's refusals.
 
-    The workers of a machine share its address. When one was refused, the others may have sent as many as ever. A limit
-    for each address with such a period could not explain that refusal.
+    That is so if one address was refused after far fewer messages than a node was allowed to send. `addresses` has the
+    reports of the workers that share each address. When one worker was refused, the others are assumed to have sent
+    their maximum. `span` is an index into the reports' counts.
     """
-    fewest = math.inf
-    most = 0
+    refused_after = math.inf
+    most_accepted = 0
     for workers in addresses:
         together = sum(use.accepted_most[span] for use in workers)
         for use in workers:
-            fewest = min(fewest, use.refused_after[span] + together - use.accepted_most[span])
-            most = max(most, use.accepted_most[span])
-    return PERIODS_MAX * fewest < most
+            refused_after = min(refused_after, use.refused_after[span] + together - use.accepted_most[span])
+            most_accepted = max(most_accepted, use.accepted_most[span])
+    return PERIODS_MAX * refused_after < most_accepted

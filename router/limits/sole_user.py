@@ -56,9 +56,11 @@ class SoleUser:
         return self._user if now < self._until else None
 
     def follow_configured(self, limit: Limit, uses: Uses, now: float, *, has_urgent_route: bool) -> None:
-        """Name a sole user if a configured rate is small, and is what holds the mail back.
+        """Choose one node to send all mail to a host if its configured rate is small, and holds mail back.
 
-        A member that has many turns of its own gives them up only if the host `has_urgent_route`, which may need them.
+        A single sender can give each turn to the cluster's most urgent mail. `uses` has each node's report on the rate.
+        The hand-over loses turns, so a node that sends briskly agrees only in a lasting backlog at a host that
+        `has_urgent_route`.
         """
         rate_mps = limit.count / limit.period_s
         if rate_mps > SMALL_MPS or sum(use.accepted_percent for use in uses.values()) < REACHED_PERCENT:
@@ -77,10 +79,11 @@ class SoleUser:
         self._name(min(busiest), now + max(KEPT_S, KEPT_TURNS / rate_mps))
 
     def follow_learned(self, uses: Uses, now: float, *, is_throttled: bool) -> None:
-        """Name a sole user from the reports of the members that the host has throttled.
+        """Choose one node to send all mail to a host that throttles, from the nodes' reports in `uses`.
 
-        This member follows only once it `is_throttled` itself, and follows a member for which the host is closed only
-        if it is closed here too. The host may object to the others' addresses.
+        If a small rate is known to be for the whole account, the busiest node is chosen. Otherwise, while the host
+        refuses everything, one node tests it for all. The host may object only to the others' addresses, so this node
+        joins in only once it `is_throttled` itself, and ignores paused nodes while its own mail is accepted.
         """
         if not (is_throttled or self.find(now)):
             return

@@ -109,10 +109,10 @@ class Advertiser:
     # -- the advertisement ---------------------------------------------------------------------------------------------
 
     def build(self, now: float, *, any_domain: bool = False) -> tuple[LinkState, ...]:
-        """Return the links for an advertisement, sorted by hop id. `any_domain` adds domains that help no peer.
+        """Return the states of the links that this node advertises, sorted by hop id.
 
-        A link to a peer is repeated as it was until its measurements change markedly, so that gossip need not resend
-        it.
+        `any_domain` includes the links to domains that are of no interest to peers. Without it, a link to a peer is
+        repeated as it was until its measurements change markedly, so that gossip need not resend it.
         """
         links = _select_last_used(self._domains.values()) if any_domain else self._list_shown_domains()
         unused_hosts = []
@@ -131,7 +131,7 @@ class Advertiser:
         return (*to_exits, *(state for _, state in self._peer_states.values()))
 
     def _describe_peer(self, link: MeasuredLink, now: float) -> tuple[Levels, LinkState]:
-        """Return the levels of a link to a peer, and its state as of the last change of these."""
+        """Return a peer link's rounded measurements and its state to advertise, which changes only when they do."""
         earlier = self._peer_states.get(link.hop.id)
         levels = compute_levels(link, earlier[0] if earlier is not None else None, now)
         return earlier if earlier is not None and earlier[0] == levels else (levels, describe_link(link, (), now))
@@ -162,7 +162,10 @@ class Advertiser:
 
 
 def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> LinkState:
-    """Return a link as it is advertised. A link to MX hosts has no tags, because they are those of the node."""
+    """Return a link's state and measurements as they are advertised to other nodes.
+
+    `mmps` stands for thousandths of a message a second. Only a smart host has terms of its own, such as tags.
+    """
     status = STATUS[link.breaker.state]
     carries_mail = status not in (LinkStatus.DOWN, LinkStatus.DRAINING)
     measured = LinkState(

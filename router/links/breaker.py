@@ -168,7 +168,7 @@ class Breaker:
         return self._enter(STANDBY, reason)
 
     def resume(self, reason: str, now: float) -> str | None:
-        """Use a link again that is on standby. What was known about its state is out of date."""
+        """End a link's standby, in which other nodes sent its mail. Its state is unknown until it is tried again."""
         if self.state is not STANDBY:
             return None
         self.failures = 0
@@ -187,7 +187,11 @@ class Breaker:
         return None
 
     def slots(self, window: int, now: float) -> int:
-        """Return how many transactions the link's state allows in flight, at most `window`."""
+        """Return how many transactions the link's state allows in flight, at most `window`.
+
+        A link that is being tested gets one. So does a link that keeps going down, because each outage can duplicate
+        all messages in flight.
+        """
         match self.state:
             case HopState.UP | HopState.UNKNOWN:
                 is_flapping = now < self.stable_at and self.outages >= FLAP_OUTAGES
@@ -291,6 +295,7 @@ class Breaker:
         if self.state is not HopState.HALF_OPEN:
             self.failed_since = now
             self.outages = self.outages + 1 if now < self.stable_at else 1
+        # The minimum is raised while many links are down, but hardly applies to a link that has just worked.
         shortest_s = min(self.pause_min_s, now - self.succeeded_at)
         self.pause.double(since, max(first_s, shortest_s), max(longest_s, shortest_s))
         jitter = 1 + self.settings.retry_jitter * (self.rng.random() * 2 - 1)

@@ -95,8 +95,8 @@ class ClusterLimits:
 
         Return the hops whose quotas were too small for some mail, which should now be retried.
         """
-        awaited = {hop for hop, limiter in self.limiters.items() if any(quota.awaited for quota in limiter.quotas)}
-        awaited |= self._used_up
+        to_retry = {hop for hop, limiter in self.limiters.items() if any(quota.awaited for quota in limiter.quotas)}
+        to_retry |= self._used_up
         self._used_up = set()
         for quota in self.quotas.values():
             quota.awaited.clear()
@@ -108,7 +108,7 @@ class ClusterLimits:
         self._replace_limiters(now)
         self._end_removed_quotas(now)
         self.divide(now)
-        return awaited
+        return to_retry
 
     def _replace_limiters(self, now: float) -> None:
         """Take all limiters from the links, and give new ones to the exits that have limits."""
@@ -138,7 +138,10 @@ class ClusterLimits:
         return True
 
     def _apply_limits(self, item: ExitHop, before: Limiter | None, now: float) -> None:
-        """Give an exit its configured and reported limits. Rates that `before` has too keep their state."""
+        """Give an exit's link the rates and quotas that are configured, or that its provider has reported.
+
+        `before` is the link's previous limiter. Unchanged rates are taken from it, so that a reload allows no burst.
+        """
         link = self._adjacency.get(item.hop)
         limits = self._list_limits(item)
         if link is None or not (limits or link.limiter):
@@ -154,7 +157,10 @@ class ClusterLimits:
         return (*item.all_limits, *self._reported.get(item.hop, ()))
 
     def _open_quotas(self, item: ExitHop, limits: Iterable[Limit]) -> list[Quota]:
-        """Return an exit's quotas for these limits, with their earlier counts. Of two alike, the lower one applies."""
+        """Return the quotas that enforce these limits for an exit, reusing existing ones so that their counts are kept.
+
+        If two limits count the same thing over the same period, the lower one applies.
+        """
         quotas: dict[str, Quota] = {}
         for limit in sorted(limits, key=lambda limit: -limit.count):
             key = f"{item.hop.id} {limit.measure}"
@@ -170,6 +176,7 @@ class ClusterLimits:
         limiter.wall_offset_s = self._wall_offset_s
         limiter.recipients_max = self._get_recipients_max(link.hop)
         limiter.counts_recipients = link.hop in self._exits and self._exits[link.hop].counts_recipients
+        # The times of recent mail help to find out whether the host limits the whole account or each address.
         if link.hop.kind is HopKind.SMART_HOST:
             limiter.scope = RateScope(_name_scope(link.hop), link.capacity.estimate_times(now))
         link.limiter = limiter
@@ -195,12 +202,14 @@ class ClusterLimits:
         link = self._adjacency.get(outcome.hop)
         if link is None or not link.is_exit:
             return outcome, False
+        # A connection is surplus if the host turns it away while serving others, which shows a limit and no fault.
         is_surplus = is_surplus_connection(outcome, link)
         if outcome.probe:
             return replace(outcome, kind=CANCELLED) if is_surplus else outcome, False
         is_news = bool(outcome.recipients_max) and self._learn_recipients(link.hop, outcome.recipients_max, now)
         ending = read_ending(outcome, link, now)
-        wait_s = outcome.retry_after_s if outcome.reading is not None else 0.0  # a refused login is for the breaker
+        # A Retry-After without a reply about the mail, as after a refused login, is left to the circuit breaker.
+        wait_s = outcome.retry_after_s if outcome.reading is not None else 0.0
         limiter = link.limiter
         if limiter is None:
             shows_limit = ending in THROTTLED or ending is Ending.UNEXPLAINED or is_surplus
@@ -244,9 +253,10 @@ class ClusterLimits:
         return {hop.id: learned.most for hop, learned in self._recipients.items()}
 
     def recall_recipients(self, known: Mapping[str, int], now: float) -> bool:
-        """Adopt limits on recipients, by hop id, for the links that have none. Return True if there were any.
+        """Adopt limits on the recipients of a message that were saved, or that other nodes have learned, by hop id.
 
-        They are not advertised. Otherwise nodes would keep reminding each other, and never forget a limit.
+        Return True if any hop had no such limit yet. Adopted limits are not advertised, or nodes would keep reminding
+        each other and never forget one.
         """
         hops = [Hop.parse(name) for name in known]
         new = [hop for hop in hops if hop not in self._recipients and self._adjacency.get(hop) is not None]
@@ -300,7 +310,11 @@ class ClusterLimits:
             self._reports = replace(self._reports, forgotten=node_ids)
 
     def advertise(self, now: float) -> tuple[tuple[LimitUse, ...], int]:
-        """Return this node's reports on its limits, and the number that makes gossip repeat them now and then."""
+        """Return this node's reports on its use of rates and quotas, and a heartbeat number.
+
+        The number changes every `BEAT_S`, so that gossip repeats unchanged reports and the node does not seem silent. A
+        link on standby, whose mail other nodes send, reports only its quotas.
+        """
         uses: list[LimitUse] = []
         for hop, limiter in self.limiters.items():
             uses += [quota.advertise() for quota in limiter.quotas]
@@ -320,14 +334,18 @@ class ClusterLimits:
         return count_users(self._list_limits(item), item.window_max if item.shared_window else None)
 
     def find_sole_user(self, hop: Hop, now: float) -> str | None:
-        """Return the member that should send all mail to a smart host because its rate is reached, or None."""
+        """Return the node that should send the whole cluster's mail to a smart host, or None if there is no need.
+
+        While a small rate holds mail back, a single sender makes the best use of it. The choice is first updated from
+        the nodes' reports on the learned rate, and on each configured one.
+        """
         limiter = self.limiters.get(hop)
         if limiter is None and not self._is_on_standby(hop):
             return None
         limiter = limiter or Limiter(hop.id)
         sole_user = self._sole_users.setdefault(hop, SoleUser(self._node_id))
-        scopes = self._collect_uses(hop, _name_scope(hop), limiter.advertise_scope(now), now)
-        sole_user.follow_learned(scopes, now, is_throttled=now < limiter.throttled_at + THROTTLED_S)
+        learned_uses = self._collect_uses(hop, _name_scope(hop), limiter.advertise_scope(now), now)
+        sole_user.follow_learned(learned_uses, now, is_throttled=now < limiter.throttled_at + THROTTLED_S)
         for pace in limiter.paces:
             uses = self._collect_uses(hop, pace.key, [pace.describe_use()], now)
             sole_user.follow_configured(pace.limit, uses, now, has_urgent_route=self._exits[hop].urgent_reserve > 0)
@@ -406,7 +424,11 @@ class ClusterLimits:
         return min((at for at in times if self._served_at < at < math.inf), default=None)
 
     def on_timer(self, changes: RoutingChanges, now: float) -> RoutingChanges:
-        """Let limits follow the time and the demand. Return `changes` with the effects on waiting mail added."""
+        """Do the periodic work on limits, and return `changes` with its effects added.
+
+        Waiting mail is offered a slot as soon as a rate allows another message. The limits are divided among the nodes
+        again at most every `ROUND_S`.
+        """
         if self.warm_start.on_timer(now, int(now + self._wall_offset_s)):
             changes = replace(changes, links_changed=True, limits_changed=True)
         if not (self.limiters or self._recipients):
@@ -471,7 +493,10 @@ class ClusterLimits:
         return link.revealed != before
 
     def _follow_sole_user(self, hop: Hop, limiter: Limiter, now: float) -> None:
-        """Tell the limiter of a link on standby whether the host takes mail from the sole user."""
+        """Keep a limiter up to date while another node, the sole user, sends all mail to its host.
+
+        If the host accepts that node's mail, this node's own pause must not be mistaken for a used-up quota.
+        """
         limiter.was_on_standby = True
         user = self._sole_users[hop].find(now) if hop in self._sole_users else None
         report = self._reports.map_uses(_name_scope(hop), now).get(user) if user else None
@@ -519,6 +544,7 @@ def _end_attempt(
     `is_surplus` says that the host has turned this connection away while serving others, which shows such a limit.
     """
     is_refused_for_good = ending is Ending.OTHER and outcome.reading is not None and outcome.reading.permanent
+    # The configured rates count their use, and delay the next message after a slow connect or a throttling reply.
     for pace in limiter.paces:
         if ending is Ending.ACCEPTED or is_refused_for_good:
             pace.accept(pace.limit.cost(outcome.recipients, limiter.recipients_max), now)

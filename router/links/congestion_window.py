@@ -192,14 +192,17 @@ class CongestionWindow:
         self.reopen(self.size)
 
     def resume(self, size: int) -> None:
-        """Start again from a remembered size, unless the window has that size."""
+        """Set the window to the size that the host took in an earlier backlog, and let it grow again from there."""
         if size != self.size:
             self.reopen(size)
-            if self._reply_count < FIRST_REPLIES:  # a whole window begins at once, and its quickest replies come first
+            if self._reply_count < FIRST_REPLIES:  # wait for more replies, since the quickest ones come first
                 self._first_replies = max(TRIPLES_MAX, 2 * size)
 
     def _count_reply(self, log_latency: float) -> None:
-        """Count a reply, and update the variance."""
+        """Count a reply, and update the variance of the latency's logarithm.
+
+        The variance is estimated from consecutive replies, so that a lasting change of the latency hardly raises it.
+        """
         if self._reply_count:
             sample = (log_latency - self._last_log_latency) ** 2 / 2
             weight = 1 / min(self._reply_count, VARIANCE_REPLIES)

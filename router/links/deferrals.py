@@ -48,9 +48,11 @@ class Deferrals:
     """Whether the exit has deferred enough messages for a fault of its own that it seems to take none."""
 
     def add(self, outcome: AttemptOutcome, now: float, *, others_pass: bool) -> None:
-        """Record a deferral. An unexplained one counts only at a retry, because it may be greylisting or chance.
+        """Record a deferral, and conclude that the exit defers all mail once enough different messages show that.
 
-        `others_pass` is True if the exit has accepted mail since this message first failed, which then proves nothing.
+        If the reply does not blame the host, only a repeated deferral allows that conclusion, because the first may be
+        greylisting. `others_pass` means that the exit has accepted mail since this message first failed, so that this
+        deferral proves nothing.
         """
         self.reply = outcome.reason
         self.at = now

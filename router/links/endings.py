@@ -30,7 +30,10 @@ def read_ending(outcome: AttemptOutcome, link: MeasuredLink, now: float) -> Endi
 
 
 def _is_one_session_too_many(outcome: AttemptOutcome, reading: Reading, link: MeasuredLink) -> bool:
-    """Return True if a host has refused a session beside others. A refusal of the only one is left to the breaker."""
+    """Return True if a host seems to have refused a session because this node has too many open there.
+
+    If the session was the only one, its refusal is a failure of the link and shows no limit.
+    """
     if not link.in_service or link.open_count <= 1:
         return False
     is_vague_4yz = not reading.permanent and reading.about in (About.HOST, About.UNKNOWN)
@@ -52,6 +55,7 @@ def is_surplus_connection(outcome: AttemptOutcome, link: MeasuredLink) -> bool:
     if not _was_turned_away(outcome) or link.hop.kind is not HopKind.SMART_HOST or not link.usable:
         return False
     has_known_limit = link.limiter is not None and link.limiter.connections.most > 0
+    # Any host is expected to allow the few connections with which a link starts.
     if link.peak_connections <= link.settings.window_first_smart_host and not has_known_limit:
         return False
     other_count = link.inflight if outcome.probe else link.inflight - 1

@@ -91,6 +91,7 @@ class Reliability:
         return max(0, round(self.successes + self.failures - PRIOR_SUCCESSES - PRIOR_FAILURES))
 
     def _fade(self, now: float) -> None:
+        """Move the counts back towards their initial values as time passes, so that old attempts count less."""
         kept = 0.5 ** ((now - self.since) / RELIABILITY_HALF_LIFE_S) if now > self.since else 1.0
         self.successes = PRIOR_SUCCESSES + (self.successes - PRIOR_SUCCESSES) * kept
         self.failures = PRIOR_FAILURES + (self.failures - PRIOR_FAILURES) * kept
@@ -198,7 +199,11 @@ class Speed:
     """The number of recent samples, which fades with time. The first ones after a pause therefore count more."""
 
     def observe(self, latency_s: float, count: int, now: float) -> None:
-        """Record that `count` messages were accepted after this mean latency."""
+        """Update the speed, in messages a second, after `count` messages were accepted with this mean latency.
+
+        The new sample is the rate of acceptances over a little more than one latency, because slow hosts answer in
+        spurts. It counts more if there are few recent samples.
+        """
         accepted_at = self._accepted_at
         elapsed_s = now - accepted_at[-1] if accepted_at else math.inf
         self._samples = self._samples * decay(elapsed_s, SPEED_TAU_S) + 1
@@ -268,7 +273,7 @@ class Capacity:
         self._accepted += count
 
     def observe_full(self, is_full: bool, now: float) -> None:
-        """Record whether all slots are taken from now on."""
+        """Record whether all slots are taken from now on. Only a link that stays full shows its capacity."""
         if now - self.interval_began >= INTERVAL_S:
             self._end_interval(now)
         if self._is_full and now > self._full_since:

@@ -94,6 +94,7 @@ class Hangs:
         If the hop is already out of use for hanging (ejected), this also sets the time of its next test.
         """
         self.step = step
+        # The hop is not silent if it has answered a later message in time.
         if began >= self.answered_began:
             self.silent_since = min(self.silent_since, began)
         if self.is_ejected:
@@ -105,6 +106,7 @@ class Hangs:
         A message is overtaken if the hop has answered a later one in time. That ejects only an unreliable hop.
         """
         is_overtaken = self.answered_began > began
+        # The hop's latency has changed suddenly since this message began, so the two cannot be compared.
         if is_overtaken and began < self.changed_at:
             return
         if not self.is_ejected and now >= self.counted_at + FORGOTTEN_S:
@@ -172,7 +174,7 @@ class Hangs:
             self.eject(now)
 
     def lose_witnesses(self, now: float) -> None:
-        """Treat an adopted ejection as after a late reply, because no other node's mail is unanswered any more."""
+        """Test a hop at once that is out of use only on other nodes' reports, as they no longer see it hang."""
         if not self.late_s:
             self.late_s = now - self.ejected_at
             self.pause.end(now)

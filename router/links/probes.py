@@ -84,14 +84,17 @@ class Probes:
         return min(times, default=None)
 
     def take_due(self, now: float) -> tuple[Hop, ...]:
-        """Return the hops to probe now, sorted. Each is marked as being probed until its outcome is recorded."""
+        """Return the hops to probe now, sorted. Each is marked as being probed until its outcome is recorded.
+
+        Looking at all links is costly, so between such scans only the busy and the new ones are considered.
+        """
         while self._new and not self._is_new(self._new[0]):
             self._new.popleft()
-        checked = None
+        idle_peer = None
         candidates: Iterable[MeasuredLink]
         if now >= self._next_scan_at:
             self._next_scan_at = now + SCAN_PER_LINK_S * len(self._links)
-            checked = self._begin_check(now)
+            idle_peer = self._begin_check(now)
             candidates = self._links.values()
         else:
             candidates = [*self._watched, *filter(self._is_new, islice(self._new, PROBES_AT_ONCE))]
@@ -102,7 +105,7 @@ class Probes:
             link.probing = True
             link.used_at = now
             self.watch(link)
-        return tuple(sorted(link.hop for link in (*due, checked) if link is not None))
+        return tuple(sorted(link.hop for link in (*due, idle_peer) if link is not None))
 
     def _spare_servers(self, due: Iterable[MeasuredLink]) -> list[MeasuredLink]:
         """Return the links that are due for a probe, without the routine probes for which their server has no room.
@@ -137,7 +140,11 @@ class Probes:
         return oldest
 
     def _is_due(self, link: MeasuredLink, now: float) -> bool:
-        """Return True if a link should be probed now."""
+        """Return True if a link should be probed now.
+
+        A link that is new or in trouble is probed often, and an idle exit seldom. MX hosts belong to others, and are
+        never probed. Routine probes may be left to another worker of this machine.
+        """
         if link.hop.kind is MX or not _is_free_for_probe(link):
             return False
         if link.is_probed_elsewhere and _is_routine(link):

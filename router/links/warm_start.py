@@ -79,16 +79,16 @@ class WarmStart:
             can_grow = link.window.size_max > link.settings.own_window_first_smart_host
             if can_grow and link.breaker.state in (UP, HopState.UNKNOWN):
                 own = self._sampled.get(link, link.taken)
-                part = min(link.window.size_max, recall(own, self._list_other_reports(link, account), wall))
-                self._sample(link, own, part, wall)
+                remembered = min(link.window.size_max, recall(own, self._list_other_reports(link, account), wall))
+                self._sample(link, own, remembered, wall)
                 if self._may_resume(link, own, now, wall):
-                    first = link.settings.own_window_first_smart_host
-                    link.window.resume(part if part > first else min(link.window.size, first))
+                    initial_size = link.settings.own_window_first_smart_host
+                    link.window.resume(remembered if remembered > initial_size else min(link.window.size, initial_size))
         self._round_at = now
         return self._report(now)
 
     def _list_other_reports(self, link: MeasuredLink, account: str) -> list[TakenConnections | None]:
-        """Return the report of each other node that uses a host with the same account, or None if it has none."""
+        """Return the connections that other nodes report for the same account, with None for each without a report."""
         reports = self._adjacency.reports.connections.get(link.hop.id, ())
         return [report for report in reports if report is None or report.account == account]
 
@@ -140,9 +140,9 @@ def recall(own: TakenConnections | None, others: Sequence[TakenConnections | Non
     if not reports:
         return 0
     newest = max(reports, key=lambda report: (report.at, -report.since))
-    together = [report for report in reports if report.at >= newest.since]
-    part = sum(report.count for report in together) // (1 + len(others))
-    if own is not None and own in together:  # the host may allow this node's address fewer than the others
+    of_last_backlog = [report for report in reports if report.at >= newest.since]
+    part = sum(report.count for report in of_last_backlog) // (1 + len(others))
+    if own is not None and own in of_last_backlog:  # the host may allow this node's address fewer than the others
         part = min(part, own.count)
     halvings = max(0, wall - newest.at) // HALVES_S
     return part >> halvings
@@ -151,7 +151,8 @@ def recall(own: TakenConnections | None, others: Sequence[TakenConnections | Non
 def _count_taken(link: MeasuredLink, expected: int, since: float) -> int:
     """Return how many connections a host is serving now, or 0 if that says nothing about how many it can take.
 
-    The host must have answered `since` a time, and the number must be above `expected` or be the host's limit.
+    The number counts only if the host has answered after the time `since`, and if it is either more than `expected` or
+    all that the host allows. A lower number may only mean that there is little mail.
     """
     window = link.window
     learned = link.limiter.connections.most if link.limiter is not None else 0
