@@ -274,11 +274,14 @@ class QueueAcceptor:
         classifier: Classifier,
     ) -> Reply:
         """Wait for the features' admission checks (`verdicts`), and then refuse, hold or store the message."""
-        for refusal in await asyncio.gather(*(verdict() for verdict in verdicts)):
-            if refusal is not None:
-                return await self._give_up(message, ticket, refusal)
-        at_once = not ticket.holds and self._may_be_claimed(message, groups)
-        new = build_entry(self._context, message, groups, submission, record, claimed=at_once, holds=ticket.holds)
+        try:
+            for refusal in await asyncio.gather(*(verdict() for verdict in verdicts)):
+                if refusal is not None:
+                    return await self._give_up(message, ticket, refusal)
+            at_once = not ticket.holds and self._may_be_claimed(message, groups)
+            new = build_entry(self._context, message, groups, submission, record, claimed=at_once, holds=ticket.holds)
+        except Exception as error:
+            return await self._refuse_for(error, message, ticket)
         return await self._keep(message, ticket, new, classifier, claim=at_once)
 
     async def _keep(

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
@@ -356,3 +357,20 @@ async def test_a_full_relay_acknowledges_a_repeated_transfer_and_refuses_other_m
         other = Transfer(f"{PEER}/Q88888888888/0", (PEER,), 7)
         assert await door.accept(message(transfer=other, peer=PEER)) == NO_SPACE
         assert len(await bench.store.list()) == 1
+
+
+async def test_reservations_are_given_back_if_an_awaited_check_fails(tmp_path: Path) -> None:
+    given_back = []
+
+    async def fail():
+        raise RuntimeError("a bug")
+
+    def check(_message, ticket):
+        ticket.undo += (lambda: given_back.append(True),)
+        return fail
+
+    async with Bench(tmp_path, Ordered()) as bench:
+        bench.acceptor._admissions = [SimpleNamespace(check=check)]
+        with capture_logs():
+            assert (await bench.acceptor.accept(message())).code == 451
+    assert given_back == [True]
