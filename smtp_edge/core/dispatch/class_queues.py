@@ -21,6 +21,8 @@ from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
 
 UNKNOWN_NEED = Need(Constraints(()))
 NOT_ASKED = Blocked("waits for its turn", patience=Patience.UNLIMITED)
+CLOSED_MAX = 10_000
+"""Most closed queues whose last turns are remembered. The table is cleared when full."""
 Precedence = tuple[QueueKind, Priority, int]
 """The key by which the queues are sorted for their turns at a next hop. The lowest is served first."""
 
@@ -60,7 +62,7 @@ class ClassQueue:
     paused: bool = False
     """True while this queue of retries is not served, in favour of other mail (see `RetryTurns`)."""
     served: int = 0
-    """A number that is higher the more recently the queue has started an attempt, or was created."""
+    """A number that is higher the more recently the queue has started an attempt, or was first created."""
     stepped_back: bool = False
     """True if the queue's current turn follows those of all other queues, because its priority had used its part."""
     _places: dict[WaitingDelivery, Line] = field(default_factory=dict)
@@ -212,6 +214,8 @@ class ClassQueues:
         self._queues: dict[QueueKey, ClassQueue] = {}
         self._by_class: defaultdict[str, dict[QueueKey, ClassQueue]] = defaultdict(dict)
         self._numbers = itertools.count()
+        self._last_served: dict[QueueKey, int] = {}
+        """The number `served` of each closed queue, so that a queue which rarely has mail gets the next turn."""
         self._counts = dict.fromkeys(Priority, 0)
         """The number of queues of each priority."""
         self.standstills = Standstills()
@@ -226,7 +230,7 @@ class ClassQueues:
         """Return the queue with this key, and create it if necessary."""
         queue = self._queues.get(key)
         if queue is None:
-            queue = ClassQueue(key, served=next(self._numbers))
+            queue = ClassQueue(key, served=self._last_served.pop(key, next(self._numbers)))
             self._queues[key] = queue
             self._by_class[key.class_id][key] = queue
             self._counts[key.priority] += 1
@@ -248,6 +252,9 @@ class ClassQueues:
         key = queue.key
         if in_use or self._queues.get(key) is not queue:
             return
+        if len(self._last_served) >= CLOSED_MAX:
+            self._last_served.clear()
+        self._last_served[key] = queue.served
         del self._queues[key]
         del self._by_class[key.class_id][key]
         if not self._by_class[key.class_id]:

@@ -19,7 +19,7 @@ from smtp_edge.sinks.engine.blocked import Blocked
 
 STALLED_S = 5.0
 """A line has stalled if it has made no progress for this long. With more, blocked mail leaves memory later."""
-_ROUND = attrgetter("round")
+_PLACE = attrgetter("round", "follows_own_mail")
 
 
 @value
@@ -60,7 +60,8 @@ class Line:
     """Deliveries that need the same thing, with the reason why they wait.
 
     They are sorted by rounds, in each of which every sender has one delivery, so that a new sender's mail is sent after
-    at most one message of each other sender (self-clocked fair queueing, Golestani, 1994).
+    at most one message of each other sender (self-clocked fair queueing, Golestani, 1994). Within a round, senders
+    without a backlog come first, as sparse flows do in FQ-CoDel (RFC 8290).
     """
 
     need: Need
@@ -83,12 +84,14 @@ class Line:
         if len(self._last_rounds) > 2 * len(deliveries):  # most of the senders have left
             self.recount()
         current_round = max(self.round, deliveries[0].round - 1) if deliveries else self.round
-        new.round = max(current_round, self._last_rounds.get(sender, 0)) + 1
+        last_round = self._last_rounds.get(sender, 0)
+        new.round = max(current_round, last_round) + 1
+        new.follows_own_mail = last_round > current_round
         self._last_rounds[sender] = new.round
-        if not deliveries or deliveries[-1].round <= new.round:
+        if not deliveries or _PLACE(deliveries[-1]) <= _PLACE(new):
             deliveries.append(new)
         else:
-            insort(deliveries, new, key=_ROUND)
+            insort(deliveries, new, key=_PLACE)
 
     def put_first(self, waiting: WaitingDelivery) -> None:
         """Put a delivery that has had its turn at the front."""
