@@ -89,12 +89,16 @@ class Credits:
 
     # -- using credit --------------------------------------------------------------------------------------------------
 
-    def count_left(self, link: MeasuredLink, query: RouteQuery, now: float, *, diverted: bool = False) -> int:
+    def count_left(
+        self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float, *, diverted: bool = False
+    ) -> int:
         """Return how many more messages flow control lets this node send to a peer, ignoring free connections.
 
-        `diverted` mail, which some exit refuses, has separate credit, and so has urgent mail.
+        `diverted` mail, which some exit refuses, has separate credit, and so has urgent mail. Other mail stays here
+        if the peer is about as busy, unless this node has left all its exits to other members.
         """
-        if not query.urgent and not diverted and self._would_only_swap(link, query.class_id, now):
+        can_wait_here = not (query.urgent or diverted) and not all(own.is_on_standby for own in view.exits)
+        if can_wait_here and self._would_only_swap(link, query.class_id, now):
             return 0
         traffic = self._backlogs.read_traffic(query.class_id)
         return traffic.read_credit(link.hop.name, query.urgent, diverted).count_left(now)

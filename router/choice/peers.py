@@ -104,7 +104,7 @@ class PeerChooser:
         self, link: MeasuredLink, query: RouteQuery, view: ClassView, now: float, *, diverted: bool = False
     ) -> float:
         """Return how many more messages a peer may get. A draining node does not wait for credit."""
-        return math.inf if view.draining else self._credits.count_left(link, query, now, diverted=diverted)
+        return math.inf if view.draining else self._credits.count_left(link, query, view, now, diverted=diverted)
 
     def _has_credit(self, case: Case, link: MeasuredLink) -> bool:
         return self.count_allowed(link, case.query, case.view, case.now, diverted=bool(ways.list_refusing(case))) > 0

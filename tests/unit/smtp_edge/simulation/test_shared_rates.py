@@ -24,17 +24,17 @@ def start(mesh, *hosts):
     mesh.run(5)
 
 
-def send_news(mesh, nodes, count):
+def send_news(mesh, nodes, count, **envelope):
     for number in range(count):
-        mesh.send(nodes[number % len(nodes)], ["ann@news.test"], at=mesh.now + number / 20)
+        mesh.send(nodes[number % len(nodes)], ["ann@news.test"], at=mesh.now + number / 20, **envelope)
     mesh.run(count / 20 + 1)
 
 
-def time_message(mesh, node, domain="codes.test"):
+def time_message(mesh, node, domain="codes.test", **envelope):
     """Send one message, and return the seconds until a host has it."""
     name = f"{node}-{mesh.accepted + 1}"
     sent_at = mesh.now
-    mesh.send(node, [f"bob@{domain}"])
+    mesh.send(node, [f"bob@{domain}"], **envelope)
     assert mesh.run_until(lambda: name in mesh.ledger.arrived, 30)
     return mesh.ledger.arrived[name] - sent_at
 
@@ -128,3 +128,34 @@ def test_single_messages_of_other_nodes_do_not_wait_for_the_backlog_of_the_sole_
     for _ in range(2):
         mesh.send("a", ["ann@shop.test"])
     assert time_message(mesh.run(0.2), "a", "shop.test") < 1
+
+
+@pytest.mark.parametrize(("busy_nodes", "turns"), [("a", 1), (NODES, 7)])
+def test_another_sender_does_not_wait_twice_for_a_newsletter_on_its_way_to_the_sole_user(mesh, busy_nodes, turns):
+    mesh.host("main", limits=["30/minute"], connections_max=3)
+    start(mesh, "main")
+    send_news(mesh, busy_nodes, 48, sender="news@example.org")
+    assert list_users(mesh.run(20)) == ["a"]
+    delays_s = [time_message(mesh.run(5), "b", "shop.test", sender="shop@example.org") for _ in range(3)]
+    assert max(delays_s[1:]) < 2.1 * turns
+
+
+def test_no_more_mail_is_handed_to_a_sole_user_that_the_host_defers(mesh):
+    mesh.host("main", limits=["30/minute"])
+    start(mesh, "main")
+    send_news(mesh, "a", 20)
+    assert list_users(mesh.run(20)) == ["a"]
+    mesh.answer("main", HostReply("451 4.3.0 Temporary local problem", "mail"))
+    assert list_users(mesh.run(6)) == list(NODES)
+
+
+def test_a_node_that_has_just_gone_on_standby_hands_over_its_mail_at_once(mesh):
+    mesh.host("main", limits=["30/minute"], connections_max=3)
+    start(mesh, "main")
+    send_news(mesh, "a", 24)
+    for number in range(4):
+        mesh.send("bc"[number % 2], ["bob@shop.test"], at=mesh.now + 5.3 * number)
+    assert mesh.run_until(lambda: list_users(mesh) == ["a"], 30)
+    mesh.run(2)
+    assert not mesh.relays["b"].read_queue()
+    assert not mesh.relays["c"].read_queue()
