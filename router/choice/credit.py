@@ -94,25 +94,27 @@ class Credits:
     ) -> int:
         """Return how many more messages flow control lets this node send to a peer, ignoring free connections.
 
-        `diverted` mail, which some exit refuses, has separate credit, and so has urgent mail. Other mail stays here
-        if the peer is about as busy, unless this node has left all its exits to other members.
+        `diverted` mail, which some exit refuses, has separate credit, and so has urgent mail.
         """
-        can_wait_here = not (query.urgent or diverted) and not all(own.is_on_standby for own in view.exits)
-        if can_wait_here and self._would_only_swap(link, query.class_id, now):
+        if not query.urgent and not diverted and self._would_only_swap(link, view, now):
             return 0
         traffic = self._backlogs.read_traffic(query.class_id)
         return traffic.read_credit(link.hop.name, query.urgent, diverted).count_left(now)
 
-    def _would_only_swap(self, link: MeasuredLink, class_id: str, now: float) -> bool:
+    def _would_only_swap(self, link: MeasuredLink, view: ClassView, now: float) -> bool:
         """Return True if sending mail to a peer gains nothing, because it has a backlog and is not twice as quick.
 
         Two such nodes would only exchange their mail. The rates of deliveries are compared, and then those of
         deliveries plus transfers. Transfers count on both sides, or the exchange itself would make each node seem
         quicker to the other. The peer advertises its rates in thousandths of a message a second.
         """
+        class_id = view.destination.class_id
         there = self._backlogs.there(link.hop.name, class_id)
         leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
         if there.waiting_count <= BUSY_S * (leaving_mps + 1):
+            return False
+        has_far_less = 2 * self._backlogs.count_waiting(class_id) < there.waiting_count
+        if has_far_less and all(own.is_on_standby for own in view.exits):  # its past deliveries mean nothing now
             return False
         here = self._backlogs.read_traffic(class_id)
         exits_keep_up = _keeps_up(here.delivered.read(now), there.exit_mmps / 1000)
