@@ -259,7 +259,8 @@ class LearnedRate:
         """Record that the host accepted a message. If the message began during a pause, the pause ends.
 
         Sending pauses when the host throttles. At the end of a pause the rate is adjusted, unless the cause was a
-        used-up quota, or seems to be the mail of one sender (`_suspect`).
+        used-up quota or a limit for one sender. Such a limit is assumed if two pauses in a row have met only the mail
+        of one sender, the `_suspect`, and another sender's message has ended both.
         """
         self._taken += cost
         if self.paused_at is None:
