@@ -505,6 +505,7 @@ async def _clean_up(node: Node, folder: Path) -> None:
     """Close and remove the files of a process that has ended. The simulated disk keeps its own copy."""
     cast(SimulatedStore, node.store).close_files()
     node.senders.journal.close()
+    node.book.journal.close_file()
     if node.feedback.running is not None:
         node.feedback.running.journal.close_file()
     try:

@@ -39,6 +39,7 @@ from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarg
 from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.setup.reload import ActiveConfiguration, ReloadReport
 from smtp_edge.sinks.engine.rules import MessageFacts
+from tests.sqlite_files import close_journal
 from tests.unit.smtp_edge.node.worlds import NodeWithFakes, Observer, build_world
 
 T = TypeVar("T")
@@ -274,6 +275,7 @@ class Served:
     def _end(self) -> None:
         self.run(self.view.store.close())
         self.run(_cancel_other_tasks())
+        close_journal(self.view.book.journal)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(WAIT_S)
         self._loop.close()

@@ -19,10 +19,19 @@ from smtp_edge.control import overrides as operations_module
 from smtp_edge.control.orders.book import OrderBook
 from smtp_edge.control.overrides import OrderError, Overrides
 from smtp_edge.control.overrides_file import OrdersError, StoredOverrides, load_orders
+from tests.sqlite_files import close_journal
 from tests.unit.smtp_edge.core.dispatch.fakes import until
 
 A, B = Hop.parse("host:a"), Hop.parse("host:b")
 START = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
+OPEN_BOOKS: list[OrderBook] = []
+
+
+@pytest.fixture(autouse=True)
+def _close_books():
+    yield
+    while OPEN_BOOKS:
+        close_journal(OPEN_BOOKS.pop().journal)
 
 
 async def test_a_drain_until_the_next_start_is_not_in_the_file(tmp_path: Path) -> None:
@@ -55,10 +64,12 @@ class Desk:
         self.drains: list[tuple[bool, bool]] = []
         """What the rest of the node was told, and whether the file said the same by then."""
         self.told: list[str] = []
+        book = OrderBook(folder, lambda: self.at.timestamp(), Problems())
+        OPEN_BOOKS.append(book)
         self.overrides = Overrides(
             self.path,
             self.engine,
-            OrderBook(folder, lambda: self.at.timestamp(), Problems()),
+            book,
             name="a",
             node_id="a" * 32,
             hosts=hosts,

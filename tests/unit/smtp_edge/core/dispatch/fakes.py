@@ -21,6 +21,7 @@ from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Reci
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from tests.sqlite_files import close_journal
 from tests.unit.smtp_edge.node.worlds import NODE as NODE
 from tests.unit.smtp_edge.node.worlds import NodeWithFakes, Observer, build_world
 
@@ -149,6 +150,7 @@ class Bench:
     async def __aexit__(self, *_: object) -> None:
         await self.dispatcher.stop(0.1)
         await self.store.close()
+        close_journal(self.node.book.journal)
 
 
 def message(

@@ -12,6 +12,7 @@ import pytest
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.features.senders import control
 from smtp_edge.node.takeovers import Takeovers
+from tests.sqlite_files import close_journal
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
 from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new
 
@@ -29,6 +30,7 @@ async def parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     reviews.cancel()
     await asyncio.gather(reviews, return_exceptions=True)
     await node.store.close()
+    close_journal(node.book.journal)
 
 
 async def test_deferred_mail_that_is_taken_over_during_a_stop_is_held_before_it_is_due(parts: Any) -> None:
