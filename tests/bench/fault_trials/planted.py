@@ -35,7 +35,8 @@ def try_bug(name: str) -> str:
             trial = plan_experiment(seed).run()
             return trial.broken and f"seed {seed}: {trial.reason.splitlines()[0]}"
         with contextlib.redirect_stdout(io.StringIO()):
-            code = pytest.main(["-x", "-p", "no:cacheprovider", FAILING_TESTS[name]])
+            # The package `tests.support` is already imported, so pytest cannot rewrite its assertions.
+            code = pytest.main(["-x", "--assert=plain", "-p", "no:cacheprovider", FAILING_TESTS[name]])
         return FAILING_TESTS[name] if code == pytest.ExitCode.TESTS_FAILED else ""
 
 
