@@ -113,8 +113,9 @@ class Credits:
         leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
         if there.waiting_count <= BUSY_S * (leaving_mps + 1):
             return False
+        # A node whose links are all on standby delivers nothing, whatever its recent rate says.
         has_far_less = 2 * self._backlogs.count_waiting(class_id) < there.waiting_count
-        if has_far_less and all(own.is_on_standby for own in view.exits):  # its past deliveries mean nothing now
+        if has_far_less and all(own.is_on_standby for own in view.exits):
             return False
         here = self._backlogs.read_traffic(class_id)
         exits_keep_up = _keeps_up(here.delivered.read(now), there.exit_mmps / 1000)

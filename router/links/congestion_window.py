@@ -47,7 +47,7 @@ The factor is above 2 because that number lags behind, and because new connectio
 CHECK_REPLIES_MIN = 8
 """The least number of replies from which a new baseline is measured. With more, the window stays halved for longer."""
 CHECK_LONG_S = 8.0
-"""After this time, one round of replies is enough. Otherwise a slow host would long get one message at a time."""
+"""A check of the baseline needs only one round of replies after this time. With more, slow hosts recover later."""
 CHECK_SLOW_S = 30.0
 """The time between two checks of the baseline while slow replies limit the window.
 

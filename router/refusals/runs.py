@@ -37,11 +37,11 @@ RUN_MIN = 3
 TRIAL_FIRST_S = 1.0
 """The first pause between two messages that test a suspended exit. Each further pause is twice as long."""
 TRIAL_SOON_S = 10.0
-"""If all mail is suspended, the pause stops growing here at first, so that the end of a short fault is soon noticed."""
+"""An exit that was just suspended for all mail is tested at least this often. With more, recovery is noticed later."""
 TRIAL_AGE_SHARE = 1 / 6
-"""That pause later grows to this share of the suspension's age. With a lower value, a host refuses more tests."""
+"""The pause between tests may grow to this share of a suspension's age. With less, a host refuses more tests."""
 TRIAL_MAX_S = 40.0
-"""The longest such pause. A higher value would leave an exit unused for over a minute after it has recovered."""
+"""The longest pause between tests. With more, an exit could stay unused for over a minute after it has recovered."""
 RUN_MAX = 16
 """Most refusals that are remembered of one run. The oldest are forgotten first."""
 SENDERS_MAX = 1000
