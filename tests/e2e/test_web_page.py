@@ -305,6 +305,31 @@ def test_a_click_on_a_slow_period_asks_for_the_mail_that_was_slower_than_usual(p
         assert tab.evaluate("location.hash").replace("20%3A29", "21%3A29") == whole
 
 
+def test_a_chart_keeps_its_element_and_a_begun_click_when_its_data_or_size_changes(page: Page) -> None:
+    point = pb.SeriesPoint(provider="b", period=0, delay_counts=[0, 9])
+
+    def answer(route) -> None:
+        route.fulfill(json={"result": build_charts([point], range(1_772_366_400, 1_772_366_400 + 3600, 3600))})
+
+    with open_tab(page) as tab:
+        tab.route("**/charts?*", answer)
+        tab.goto(page.url.partition("#")[0] + "#/charts")
+        chart = tab.get_by_role("img", name="Delay of b")
+        bars = chart.locator(".u-over").element_handle()
+        width = bars.evaluate("element => element.clientWidth")
+        tab.set_viewport_size({"width": 1200, "height": 720})
+        expect(chart.locator(".u-over")).not_to_have_js_property("clientWidth", width)
+        assert 0 < bars.evaluate("element => element.clientWidth") < width
+        bars.hover()
+        tab.mouse.down()
+        expect(chart).to_contain_text("9 delivered")
+        point.delay_counts[1] = 12
+        tab.evaluate("dispatchEvent(new Event('refresh'))")
+        expect(chart).to_contain_text("12 delivered")
+        tab.mouse.up()
+        expect(tab.get_by_label("Provider")).to_have_value("b")
+
+
 def test_a_click_on_a_bar_lists_its_mail(cluster: JoinedCluster, page: Page) -> None:
     cluster.host.replies["late.example"] = "452 4.2.2 mailbox full"
     cluster.send("mx2", "shop@example.org", "ann@late.example")

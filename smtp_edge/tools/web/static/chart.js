@@ -9,6 +9,7 @@
 //   height         in pixels
 //   describe(n)    optional: the text for the period n, which is shown while the pointer is over it in any chart
 //   open(n)        is called after a click on the period n
+// The kinds of bars, and whether there is a `describe`, must stay the same in one element.
 
 import { h, render } from "./dom.js";
 import { period } from "./format.js";
@@ -23,7 +24,7 @@ customElements.define("bar-chart", class extends HTMLElement {
   #plot = null;
   #chart = null;
   #readout = Object.assign(document.createElement("div"), { className: "readout" });
-  #draw = () => this.#replaceChart();
+  #draw = () => this.#updateChart();
   #sizes = new ResizeObserver(this.#draw);
 
   set plot(plot) {
@@ -44,31 +45,43 @@ customElements.define("bar-chart", class extends HTMLElement {
     this.#chart = null;
   }
 
-  #replaceChart() {
-    const { starts, step, series, shades, top, label, height, describe } = this.#plot;
+  /** Draw the plot at the present width. The chart keeps its elements, so that no click that has begun is lost. */
+  #updateChart() {
+    const { starts, step, series, height } = this.#plot;
+    const size = { width: this.clientWidth, height };
+    this.#chart ??= this.#createChart(size);
+    this.#chart.setData([starts.map(start => start + step / 2), ...series.map(([, values]) => values)]);
+    this.#chart.setSize(size);
+  }
+
+  /** Return a chart without data. Options that can change are functions, which uPlot calls whenever it draws. */
+  #createChart(size) {
     const colour = name => getComputedStyle(this).getPropertyValue(name);
-    const axis = { stroke: colour("--dim"), font: `12px ${colour("font-family")}`, ticks: { show: false } };
-    const paths = uPlot.paths.bars({ size: [0.85] });
-    this.#chart?.destroy();
-    this.#chart = new uPlot({
-      width: this.clientWidth, height, padding: [10, 14, 0, 0],
+    const axis = { stroke: () => colour("--dim"), font: `12px ${colour("font-family")}`, ticks: { show: false } };
+    const bars = { width: 0, paths: uPlot.paths.bars({ size: [0.85] }), points: { show: false } };
+    const drawShades = () => {
+      for (const shade of this.#plot.shades) drawShade(chart, shade, colour(shade.colour));
+    };
+    const chart = new uPlot({
+      ...size, padding: [10, 14, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false }, drag: { x: false, y: false }, sync: { key: "charts" } },
-      scales: { x: { range: [starts[0], starts.at(-1) + step] }, y: { range: [0, top] } },
+      scales: {
+        x: { range: () => [this.#plot.starts[0], this.#plot.starts.at(-1) + this.#plot.step] },
+        y: { range: () => [0, this.#plot.top] },
+      },
       axes: [
         { ...axis, size: 26, space: 52, incrs: TIME_STEPS, grid: { show: false }, values: labelTimes },
-        { ...axis, size: 52, space: 18, incrs: COUNT_STEPS, grid: { stroke: colour("--line"), width: 1 },
-          values: (_, values) => values.map(label) },
+        { ...axis, size: 52, space: 18, incrs: COUNT_STEPS, grid: { stroke: () => colour("--line"), width: 1 },
+          values: (_, values) => values.map(this.#plot.label) },
       ],
-      series: [{}, ...series.map(([name]) => ({ fill: colour(name), width: 0, paths, points: { show: false } }))],
-      hooks: {
-        setCursor: [chart => this.#readOut(chart.cursor.idx)],
-        drawAxes: shades.map(shade => chart => drawShade(chart, shade, colour(shade.colour))),
-      },
-    }, [starts.map(start => start + step / 2), ...series.map(([, values]) => values)], this);
-    this.#chart.over.onclick = event =>
-      this.#plot.open(this.#chart.posToIdx(event.clientX - this.#chart.over.getBoundingClientRect().left));
-    if (describe) this.append(this.#readout);
+      series: [{}, ...this.#plot.series.map(([name]) => ({ ...bars, fill: () => colour(name) }))],
+      hooks: { setCursor: [() => this.#readOut(chart.cursor.idx)], drawAxes: [drawShades] },
+    }, null, this);
+    chart.over.onclick = event =>
+      this.#plot.open(chart.posToIdx(event.clientX - chart.over.getBoundingClientRect().left));
+    if (this.#plot.describe) this.append(this.#readout);
+    return chart;
   }
 
   #readOut(index) {
