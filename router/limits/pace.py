@@ -39,6 +39,8 @@ USE_TAU_GAPS = 4
 """That average spans at least this many gaps between messages, or a single message would claim all of a low limit."""
 BUSY_MESSAGES = 5
 """Relays at which at least this many messages wait, and more than the limit allows, report the same demand."""
+PERCENT_STEP = 10
+"""A node rounds its use of a limit to a multiple of this percentage, so that its report changes less often."""
 TURN_PERIODS = 20
 """If a limit cannot be divided evenly, the remainder moves on to other nodes after this many periods."""
 
@@ -62,9 +64,9 @@ class Pace:
         self._accepted = MovingRate(tau_s)
         """The cost that the host accepts in a second."""
         self._accepted_percent = 0
-        """The share of the limit that the host accepts from this node, in steps of ten to save gossip."""
+        """The share of the limit that the host accepts from this node."""
         self._senders: set[str] = set()
-        """The other nodes that were using their parts at the last `update_part`."""
+        """The other nodes that had a demand at the last `update_part`. They may have sent since their reports."""
         self._started_at = -math.inf
         """When the first message began after a period without any."""
         self._late_s = 0.0
@@ -128,7 +130,7 @@ class Pace:
         """
         count = math.floor(share * self.limit.count)
         users = [node_id, *others]
-        self._accepted_percent = 10 * round(10 * self._accepted.read(now) / self.cluster_mps)
+        self._accepted_percent = PERCENT_STEP * round(100 / PERCENT_STEP * self._accepted.read(now) / self.cluster_mps)
         self._update_demand(waiting, divide(count, node_id, users), now)
         reports = {node: use for node, use in others.items() if use is not None}
         silent_parts = sum(divide(count, node, users) for node in others if node not in reports)
@@ -142,13 +144,24 @@ class Pace:
         # If several nodes have claimed the same part, only those above their fair part give way. If all did, they
         # would claim it again together, and none would ever send.
         part = min(fair_part, max(self.part, min(unclaimed, agreed_part)))
-        has_spare_turns = bool(reports) and sum(use.demand for use in reports.values()) + part <= available
+        has_spare_turns = bool(reports) and sum(map(self._estimate_use, reports.values())) + part <= available
         self._set_part(part, now, has_spare_turns=has_spare_turns)
         # A node that has gone on standby, or away, no longer waits out the gap after its last message.
         departed = self._senders - reports.keys()
         self.next_at += len(departed) / self.cluster_mps
-        self._senders = {node for node, use in reports.items() if use.part and use.accepted_percent}
+        self._senders = {node for node, use in reports.items() if use.demand}
         return bool(departed)
+
+    def _estimate_use(self, report: LimitUse) -> float:
+        """Return the most of the limit's count that another node can have used lately, from its report.
+
+        At the start of a backlog, that is far less than its demand. Releases before 0.6.0 report only the demand.
+        """
+        if not report.accepted_percent:
+            return report.demand
+        unused_share = 1 - (report.accepted_percent + PERCENT_STEP / 2) / 100
+        unused_share *= math.exp(-HANDOVER_S / self._accepted.tau_s)  # the node has gone on sending since its report
+        return min(report.demand, (1 - unused_share) * self.limit.count)
 
     def _update_demand(self, waiting: int, equal_part: int, now: float) -> None:
         """Set the demand to what this node has sent lately, plus what waits, in messages for each period.

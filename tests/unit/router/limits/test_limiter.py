@@ -312,6 +312,30 @@ def test_the_first_message_of_a_new_part_waits_only_if_others_use_the_whole_rate
     assert (pace.next_at > 1.0) == waits
 
 
+@pytest.mark.parametrize(
+    ("limit", "percent", "waits"),
+    [("30/minute", 20, False), ("30/minute", 90, True), ("30/minute", 0, True), ("4/second", 50, True)],
+)
+def test_a_single_message_does_not_wait_for_a_backlog_that_has_only_just_begun(limit, percent, waits) -> None:
+    """An earlier release reports no percentage, and a report on a rate for a second is soon out of date."""
+    pace = Pace("key", parse_limit(limit))
+    pace.give_up_part(now=0.0)
+    others = {"b": LimitUse("key", demand=300, part=2, accepted_percent=percent)}
+    for _ in range(2):
+        pace.update_part("a", others, waiting=1, now=1.0, wall=1.0)
+        pace.advertise()
+    assert pace.part
+    assert (pace.next_at > 1.0) == waits
+
+
+def test_a_turn_is_left_for_a_node_that_may_have_sent_between_its_last_report_and_its_standby() -> None:
+    pace = Pace("key", parse_limit("30/minute"))
+    pace.spend(1, now=0.0)
+    pace.update_part("a", {"b": LimitUse("key", demand=8)}, waiting=50, now=0.0, wall=0.0)
+    pace.update_part("a", {}, waiting=50, now=0.0, wall=0.0)
+    assert pace.next_at * pace.cluster_mps == pytest.approx(2, abs=0.05)
+
+
 @pytest.mark.parametrize(("others", "turns"), [({}, 0.0), ({"b": None}, 0.5)])
 def test_a_refused_node_falls_out_of_step_with_those_that_share_its_rate(others, turns) -> None:
     pace = Pace("key", parse_limit("2/second"))
