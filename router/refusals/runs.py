@@ -42,6 +42,8 @@ TRIAL_AGE_SHARE = 1 / 6
 """The pause between tests may grow to this share of a suspension's age. With less, a host refuses more tests."""
 TRIAL_MAX_S = 40.0
 """The longest pause between tests. With more, an exit could stay unused for over a minute after it has recovered."""
+TRIAL_TURNS = 10
+"""Tests for a sender or domain use at most one in this many turns of a host's rate. With fewer, other mail waits."""
 RUN_MAX = 16
 """Most refusals that are remembered of one run. The oldest are forgotten first."""
 SENDERS_MAX = 1000
@@ -182,14 +184,6 @@ class Run:
         self.cause = cause
         self.firm = self.firm or is_firm(cause.reading)
 
-    def begin_trial(self, now: float, *, is_for_everybody: bool = False) -> None:
-        """Record that a message tests the suspended exit, and double the pause before the next one.
-
-        Tests for one sender or domain soon become rare, because they use up the rate that other mail needs.
-        """
-        longest_s = max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - self.since)) if is_for_everybody else TRIAL_MAX_S
-        self.pause.double(now, TRIAL_FIRST_S, min(longest_s, TRIAL_MAX_S))
-
     def release(self) -> None:
         """End the exit's suspension, and forget the consecutive refusals that led to it.
 
@@ -301,6 +295,19 @@ class ExitRecord:
             return None
         run.suspend(next(reversed(run.refused.values())), now)
         return run
+
+    def begin_trial(self, run: Run, now: float, turn_s: float) -> None:
+        """Record that a message tests one of the exit's suspensions, and double the pause before the next test.
+
+        The exit's rate allows a message every `turn_s`. While the exit accepts other mail, tests leave it most turns.
+        """
+        shortest_s = TRIAL_FIRST_S
+        longest_s = TRIAL_MAX_S
+        if run is self.all:
+            longest_s = min(longest_s, max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - run.since)))
+        elif self.all.accepted_at > run.since:
+            shortest_s = max(shortest_s, TRIAL_TURNS * turn_s)
+        run.pause.double(now, shortest_s, longest_s)
 
     def note_contradiction(self, sender: str, message: str, now: float) -> Run | None:
         """Record that another exit has accepted a message whose form or signatures this exit has refused.

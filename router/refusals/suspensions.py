@@ -197,25 +197,25 @@ class Suspensions:
 
     # -- this node's attempts ------------------------------------------------------------------------------------------
 
-    def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
+    def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float, turn_s: float) -> RoutingChanges:
         """Record that a message which the hop has not refused before is being sent to it, and may be a test.
 
         If the hop is suspended for the message's class, sender or domain and a test is due, this message is the test.
-        The next pause begins at once, so that no other mail follows before the result is known.
+        The next pause begins at once, so that no other mail follows before the result is known. The hop's rate allows a
+        message every `turn_s`.
         """
         class_id = group_class(class_id)
         self._blocks.note_begin(hop, mail.domains, now)
         self._note_avoided(hop, class_id, mail)
         for of_domain in self._list_runs(hop, class_id, mail.domains):
             if of_domain.pause.is_over(now):
-                of_domain.begin_trial(now)
+                self._records[hop, class_id].begin_trial(of_domain, now, turn_s)
                 self._watched_until[class_id] = now + WATCH_S
         run = self.find(hop, class_id, mail.sender)
         if run is None or not run.pause.is_over(now):
             return NO_CHANGES
-        is_for_everybody = self.refuses(hop, class_id)
-        run.begin_trial(now, is_for_everybody=is_for_everybody)
-        if not is_for_everybody:
+        self._records[hop, class_id].begin_trial(run, now, turn_s)
+        if not self.refuses(hop, class_id):
             self._watched_until[class_id] = now + WATCH_S
             return NO_CHANGES
         was_advertised = self._phases[class_id][hop] is Phase.ADVERTISED
@@ -327,24 +327,20 @@ class Suspensions:
         """
         class_id = group_class(class_id)
         changes = []
+        result = NO_CHANGES
         for hop, record in self._list_records(refused_by, class_id).items():
             if (suspension := record.note_contradiction(mail.sender, mail.message, now)) and suspension.cause:
                 change = RefusalChange(hop, class_id, suspension.cause.reply, refusing=True, about=About.CONTENT)
                 if suspension is record.all:
-                    return self._suspend_for_everybody(change)
+                    result = self._suspend_for_everybody(change)
+                    changes.append(change)
+                    continue
                 changes.append(replace(change, sender=mail.sender or NULL_SENDER))
-            for domain in mail.domains:
-                run = record.note_other_opinion(domain, now)
-                if run is not None and run.cause is not None:
-                    about = run.cause.reading.about
-                    changes.append(RefusalChange(hop, class_id, run.cause.reply, True, about=about, domain=domain))
-                    for sender, of_sender in record.list_explained_senders(domain).items():
-                        changes += _report_end(hop, class_id, of_sender, now, sender or NULL_SENDER).refusals
-                        of_sender.release()
+            changes += _suspend_domains(hop, class_id, record, mail.domains, now)
         if not changes:
             return NO_CHANGES
         self._watched_until[class_id] = now + WATCH_S
-        return RoutingChanges(refusals=tuple(changes), woken=(class_id,))  # earlier mail has stayed with the exit
+        return replace(result, refusals=tuple(changes), woken=(class_id,))  # earlier mail has stayed with the exit
 
     def _open_record(self, hop: Hop, class_id: str) -> ExitRecord:
         self._refusing_exits.setdefault(class_id, set()).add(hop)
@@ -489,6 +485,26 @@ class Suspensions:
 def group_class(class_id: str) -> str:
     """Return the id under which a class's refusals and successes count. The classes of direct delivery share one."""
     return DIRECT_CLASSES if class_id.startswith(DIRECT_PREFIX) else class_id
+
+
+def _suspend_domains(
+    hop: Hop, class_id: str, record: ExitRecord, domains: Iterable[str], now: float
+) -> list[RefusalChange]:
+    """Suspend an exit for those `domains` that it keeps refusing, now that another exit has accepted their mail.
+
+    Senders that were suspended only because of such a domain are released. Return the changes to report.
+    """
+    changes = []
+    for domain in domains:
+        run = record.note_other_opinion(domain, now)
+        if run is None or run.cause is None:
+            continue
+        about = run.cause.reading.about
+        changes.append(RefusalChange(hop, class_id, run.cause.reply, refusing=True, about=about, domain=domain))
+        for sender, of_sender in record.list_explained_senders(domain).items():
+            changes += _report_end(hop, class_id, of_sender, now, sender or NULL_SENDER).refusals
+            of_sender.release()
+    return changes
 
 
 def _report_end(hop: Hop, class_id: str, run: Run, now: float, sender: str = "", domain: str = "") -> RoutingChanges:

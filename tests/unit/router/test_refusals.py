@@ -240,3 +240,30 @@ def test_a_suspension_that_another_node_has_reported_is_no_sign_of_spam():
     run = Run()
     run.suspend(Refusal("", "", Reading(About.ACCOUNT, Stage.MAIL), "554 paused", first_at=0.0), now=0.0)
     assert not run.may_be_spam
+
+
+def test_all_exits_that_object_to_the_form_of_mail_which_another_takes_are_suspended_together():
+    suspensions = Suspensions()
+    exits = [A, host("b")]
+    of_form = replace(reading("content"), names_form=True)
+    for sender in ("ann", "bob", "cat"):
+        for hop in exits:
+            suspensions.note_refused(hop, CLASS, Refusal(sender, sender, of_form, "554 Duplicate header", 0.0), now=0.0)
+        changes = suspensions.note_taken_elsewhere(exits, CLASS, Addressing(sender, message=sender), now=0.0)
+    assert [change.hop for change in changes.refusals] == exits
+    assert changes.routes_changed
+    assert suspensions.list_suspended() == set(exits)
+
+
+@pytest.mark.parametrize(
+    ("turn_s", "takes_others", "pause_s"), [(0, True, 2), (2, False, 2), (2, True, 20), (60, True, 40)]
+)
+def test_tests_for_a_sender_are_rare_only_at_a_low_rate_that_other_mail_uses(turn_s, takes_others, pause_s):
+    seen = ExitRecord()
+    for number in range(2):
+        seen.note_refused(refusal(number, "sender"), now=0.0)
+    if takes_others:
+        seen.note_accepted("bob", began=0.5)
+    run = seen.find_suspension("ann")
+    seen.begin_trial(run, now=1.0, turn_s=turn_s)
+    assert run.pause.until == 1 + pause_s

@@ -159,3 +159,13 @@ def test_a_node_that_has_just_gone_on_standby_hands_over_its_mail_at_once(mesh):
     mesh.run(2)
     assert not mesh.relays["b"].read_queue()
     assert not mesh.relays["c"].read_queue()
+
+
+def test_tests_for_a_refused_sender_leave_a_low_rate_to_the_other_mail(mesh):
+    unverified = HostReply("550 5.7.1 The From address is not verified", "mail", sender="news@*")
+    mesh.host("main", limits=["30/minute"], replies=[unverified])
+    mesh.relay("a", ["main"])
+    send_news(mesh, "a", 30, sender="shop@example.org")
+    send_news(mesh, "a", 20, sender="news@example.org")
+    delivered_before = mesh.run(8).delivered
+    assert mesh.run(41).delivered - delivered_before >= 18  # of 20 turns
