@@ -326,6 +326,7 @@ def test_a_chart_keeps_its_element_and_a_begun_click_when_its_data_or_size_chang
         point.delay_counts[1] = 12
         tab.evaluate("dispatchEvent(new Event('refresh'))")
         expect(chart).to_contain_text("12 delivered")
+        bars.hover(position={"x": 20, "y": 20})  # a hand seldom keeps still during a click
         tab.mouse.up()
         expect(tab.get_by_label("Provider")).to_have_value("b")
 

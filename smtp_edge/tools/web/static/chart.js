@@ -18,6 +18,7 @@ const HOUR = 3600, DAY = 86400;
 const TIME_STEPS = [300, 600, 900, 1800, HOUR, 2 * HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY, 2 * DAY];
 const COUNT_STEPS = [...Array(12).keys()].flatMap(power => [1, 2, 5].map(digit => digit * 10 ** power));
 const SHADE_PIXELS_MIN = 4; // an outage of seconds must be visible in the chart of a week
+const NO_DRAG = { x: false, y: false, click: () => null }; // by default, uPlot drops a click if the mouse has moved
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 
 customElements.define("bar-chart", class extends HTMLElement {
@@ -65,7 +66,7 @@ customElements.define("bar-chart", class extends HTMLElement {
     const chart = new uPlot({
       ...size, padding: [10, 14, 0, 0],
       legend: { show: false },
-      cursor: { y: false, points: { show: false }, drag: { x: false, y: false }, sync: { key: "charts" } },
+      cursor: { y: false, points: { show: false }, drag: NO_DRAG, sync: { key: "charts" } },
       scales: {
         x: { range: () => [this.#plot.starts[0], this.#plot.starts.at(-1) + this.#plot.step] },
         y: { range: () => [0, this.#plot.top] },
