@@ -42,6 +42,11 @@ Uses = Mapping[str, LimitUse]
 """The reports on one limit of the members that are not on standby, by node id."""
 
 
+def is_reached(uses: Uses) -> bool:
+    """Return True if the members report that together they use most of a configured rate."""
+    return sum(use.accepted_percent for use in uses.values()) >= REACHED_PERCENT
+
+
 class SoleUser:
     """Follows the reports on one account, as the member `node_id` sees them."""
 
@@ -63,7 +68,7 @@ class SoleUser:
         `has_urgent_route`.
         """
         rate_mps = limit.count / limit.period_s
-        if rate_mps > SMALL_MPS or sum(use.accepted_percent for use in uses.values()) < REACHED_PERCENT:
+        if rate_mps > SMALL_MPS or not is_reached(uses):
             self._reached_since.pop(limit, None)
             return
         reached_s = now - self._reached_since.setdefault(limit, now)

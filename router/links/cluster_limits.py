@@ -22,7 +22,7 @@ from router.limits.pace import BUSY_MESSAGES, Pace, divide
 from router.limits.presence import WHOLE
 from router.limits.quota import Quota
 from router.limits.scope import RateScope
-from router.limits.sole_user import SoleUser
+from router.limits.sole_user import SoleUser, is_reached
 from router.links.adjacency import Adjacency
 from router.links.endings import is_surplus_connection, read_ending
 from router.links.limit_reports import LimitReports
@@ -350,6 +350,13 @@ class ClusterLimits:
             uses = self._collect_uses(hop, pace.key, [pace.describe_use()], now)
             sole_user.follow_configured(pace.limit, uses, now, has_urgent_route=self._exits[hop].urgent_reserve > 0)
         return sole_user.find(now)
+
+    def find_scarce_turn_s(self, hop: Hop, now: float) -> float:
+        """Return the time between two messages at a configured rate that the cluster is using up, or else 0."""
+        for pace in self.limiters[hop].paces if hop in self.limiters else ():
+            if is_reached(self._collect_uses(hop, pace.key, [pace.describe_use()], now)):
+                return 1 / pace.cluster_mps
+        return 0.0
 
     def _collect_uses(self, hop: Hop, key: str, own: Sequence[LimitUse], now: float) -> dict[str, LimitUse]:
         """Return the others' reports on the limit `key` by node id, and this node's `own` unless it is on standby."""

@@ -299,15 +299,13 @@ class ExitRecord:
     def begin_trial(self, run: Run, now: float, turn_s: float) -> None:
         """Record that a message tests one of the exit's suspensions, and double the pause before the next test.
 
-        The exit's rate allows a message every `turn_s`. While the exit accepts other mail, tests leave it most turns.
+        `turn_s` is the time between two messages if the exit's rate is used up, and otherwise 0. If the exit accepts
+        other mail, tests leave it most of those turns.
         """
-        shortest_s = TRIAL_FIRST_S
-        longest_s = TRIAL_MAX_S
-        if run is self.all:
-            longest_s = min(longest_s, max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - run.since)))
-        elif self.all.accepted_at > run.since:
-            shortest_s = max(shortest_s, TRIAL_TURNS * turn_s)
-        run.pause.double(now, shortest_s, longest_s)
+        longest_s = max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - run.since)) if run is self.all else TRIAL_MAX_S
+        run.pause.double(now, TRIAL_FIRST_S, min(longest_s, TRIAL_MAX_S))
+        if self.all.accepted_at > run.since:
+            run.pause.until = max(run.pause.until, now + min(TRIAL_TURNS * turn_s, TRIAL_MAX_S))
 
     def note_contradiction(self, sender: str, message: str, now: float) -> Run | None:
         """Record that another exit has accepted a message whose form or signatures this exit has refused.

@@ -201,8 +201,8 @@ class Suspensions:
         """Record that a message which the hop has not refused before is being sent to it, and may be a test.
 
         If the hop is suspended for the message's class, sender or domain and a test is due, this message is the test.
-        The next pause begins at once, so that no other mail follows before the result is known. The hop's rate allows a
-        message every `turn_s`.
+        The next pause begins at once, so that no other mail follows before the result is known. `turn_s` is the time
+        between two messages if the hop's rate is used up, and otherwise 0.
         """
         class_id = group_class(class_id)
         self._blocks.note_begin(hop, mail.domains, now)

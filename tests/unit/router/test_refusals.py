@@ -267,3 +267,5 @@ def test_tests_for_a_sender_are_rare_only_at_a_low_rate_that_other_mail_uses(tur
     run = seen.find_suspension("ann")
     seen.begin_trial(run, now=1.0, turn_s=turn_s)
     assert run.pause.until == 1 + pause_s
+    seen.begin_trial(run, now=50.0, turn_s=0.0)
+    assert run.pause.until == 54
