@@ -9,12 +9,14 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from router.priority import Priority
 from smtp_edge.core.dispatch.lines import Line, Need
 from smtp_edge.core.dispatch.standstills import Standstill, Standstills
 from smtp_edge.core.dispatch.waiting_delivery import Constraints, QueueKey, QueueKind, WaitingDelivery
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.fair_share import find_sender
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.blocked import Blocked, Patience
 from smtp_edge.sinks.engine.chain import RouteAnswers, SinkChain
@@ -76,6 +78,11 @@ class ClassQueue:
         return waiting in self._places
 
     @property
+    def rank(self) -> tuple[QueueKind, Priority]:
+        """The kind and priority of the mail. Queues of equal rank take turns."""
+        return self.key.kind, self.key.priority
+
+    @property
     def precedence(self) -> Precedence:
         """The key by which queues are sorted for their turns: by kind, by priority, and the longest unserved first."""
         return self.key.kind, self.key.priority, self.served
@@ -89,6 +96,11 @@ class ClassQueue:
         """Return the number of deliveries behind which a new message would wait. Some exit refuses `diverted` mail."""
         lines = [line for need, line in self.lines.items() if need.is_usual != diverted]
         return sum(len(line.deliveries) for line in (self.arrivals, *lines))
+
+    def is_led_by(self, sender: int) -> bool:
+        """Return True if the next delivery of each line is from one sender, given by its number in `fair_share`."""
+        firsts = [line.deliveries[0] for line in (self.arrivals, *self.lines.values()) if line.deliveries]
+        return all(find_sender(waiting.claim.delivery.lane) == sender for waiting in firsts)
 
     def get_line(self, waiting: WaitingDelivery) -> Line:
         return self._places[waiting]
@@ -237,9 +249,18 @@ class ClassQueues:
         return queue
 
     def note_start(self, queue: ClassQueue, batch: Sequence[WaitingDelivery], now: float) -> None:
-        """Remove deliveries whose attempts have started, and put their queue behind the others of its priority."""
+        """Remove deliveries whose attempts have started, and put their queue behind the others of its priority.
+
+        Each peer's mail has a queue of its own. Those in which the same sender is next go back too, so that a sender
+        gets no more turns by coming through several nodes.
+        """
+        delivery = batch[0].claim.delivery
         queue.advance(batch, now)
-        self.standstills.note_start(batch[0].claim.delivery)
+        self.standstills.note_start(delivery)
+        sender = find_sender(delivery.lane)
+        for other in sorted(self.of_class(queue.key.class_id), key=attrgetter("served")):
+            if other is not queue and other.rank == queue.rank and other.is_led_by(sender):
+                other.served = next(self._numbers)
         queue.served = next(self._numbers)
 
     def has_other_priority(self, queue: ClassQueue) -> bool:

@@ -169,3 +169,14 @@ def test_tests_for_a_refused_sender_leave_a_low_rate_to_the_other_mail(mesh):
     send_news(mesh, "a", 20, sender="news@example.org")
     delivered_before = mesh.run(8).delivered
     assert mesh.run(41).delivered - delivered_before >= 18  # of 20 turns
+
+
+def test_a_newsletter_gets_no_more_turns_by_coming_through_two_nodes(mesh):
+    mesh.host("main", limits=["30/minute"])
+    start(mesh, "main")
+    send_news(mesh, "ab", 60, sender="news@example.org")
+    assert list_users(mesh.run(20)) == ["a"]
+    names = {f"c-{mesh.accepted + number}" for number in range(1, 11)}
+    for _ in names:
+        mesh.send("c", ["bob@shop.test"], sender="shop@example.org")
+    assert len(names & mesh.run(41).ledger.arrived.keys()) >= 9  # of 20 turns
