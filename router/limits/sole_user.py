@@ -64,8 +64,8 @@ class SoleUser:
         """Choose one node to send all mail to a host if its configured rate is small, and holds mail back.
 
         A single sender can give each turn to the cluster's most urgent mail. `uses` has each node's report on the rate.
-        The hand-over loses turns, so a node that sends briskly agrees only in a lasting backlog at a host that
-        `has_urgent_route`.
+        The hand-over loses turns, and delays single messages behind a node's own backlog. So a busy node agrees only if
+        the host `has_urgent_route`, and one that sends briskly only once the backlog has lasted.
         """
         rate_mps = limit.count / limit.period_s
         if rate_mps > SMALL_MPS or not is_reached(uses):
@@ -75,8 +75,8 @@ class SoleUser:
         if (own := uses.get(self._node_id)) is not None:
             has_backlog = sum(use.demand for use in uses.values()) >= min(2 * limit.count, compute_demand_max(limit))
             is_brisk = rate_mps * own.accepted_percent / 100 >= BRISK_MPS
-            is_worth_moving = has_urgent_route and reached_s >= LASTING_S
-            if not has_backlog or (is_brisk and not is_worth_moving):
+            is_busy = is_brisk or 2 * own.demand > limit.count
+            if not has_backlog or (is_busy and not has_urgent_route) or (is_brisk and reached_s < LASTING_S):
                 return
         # Members with about equal parts would each see another one ahead, so the node id decides among them.
         most = max(use.accepted_percent for use in uses.values())

@@ -180,3 +180,12 @@ def test_a_newsletter_gets_no_more_turns_by_coming_through_two_nodes(mesh):
     for _ in names:
         mesh.send("c", ["bob@shop.test"], sender="shop@example.org")
     assert len(names & mesh.run(41).ledger.arrived.keys()) >= 9  # of 20 turns
+
+
+def test_without_an_urgent_route_only_the_nodes_without_a_backlog_give_up_their_links(mesh):
+    mesh.host("main", limits=["30/minute"])
+    for node in NODES:
+        mesh.relay(node, ["main"])
+    send_news(mesh.run(5), "ab", 40)
+    assert list_users(mesh.run(25)) == ["a", "b"]
+    assert not mesh.ledger.transfers
