@@ -76,7 +76,9 @@ class SoleUser:
             has_backlog = sum(use.demand for use in uses.values()) >= min(2 * limit.count, compute_demand_max(limit))
             is_brisk = rate_mps * own.accepted_percent / 100 >= BRISK_MPS
             is_busy = is_brisk or 2 * own.demand > limit.count
-            if not has_backlog or (is_busy and not has_urgent_route) or (is_brisk and reached_s < LASTING_S):
+            is_too_early = is_brisk and reached_s < LASTING_S
+            keeps_part = is_too_early if has_urgent_route else is_busy
+            if not has_backlog or keeps_part:
                 return
         # Members with about equal parts would each see another one ahead, so the node id decides among them.
         most = max(use.accepted_percent for use in uses.values())
