@@ -106,7 +106,7 @@ def measure_setup(setup: Setup, seed: int) -> Figures:
         "bounces": mesh.bounced,
         "duplicates": mesh.doubled,
         "refusals": sum(mesh.throttled(provider.name) for provider in setup.providers),
-        "costly share": mesh.shares().get("spare", 0.0),
+        "costly share": sum(mesh.shares().get(item.name, 0.0) for item in setup.providers if item.tier != "equal"),
         "seconds not OK": HEALTH_EVERY_S * sum(is_unhealthy),
     }
 
