@@ -158,11 +158,15 @@ class Faults:
     """The part of the messages whose MAIL command gets 451."""
     blocked: frozenset[str] = frozenset()
     """The IP addresses of the clients whose connections are closed at once."""
+    error_interval: int = 0
+    """If this is 3, the final dot of every third message gets 451. Unlike `error_rate`, it is not random."""
 
     @property
     def stages(self) -> set[str]:
         """The stages at which sessions are refused or hang."""
         failing = {"mail"} if self.error_rate else set()
+        if self.error_interval:
+            failing.add("dot")
         return failing | {reply.at for reply in self.replies} | {hang.at for hang in self.hangs}
 
 

@@ -64,6 +64,7 @@ class StandIn:
             add_certificate(self.tls, options.certificate, None)
         self._recovered = asyncio.Event()
         self._chooser = ReplyChooser()
+        self._dot_count = 0
         self._file = os.open(options.ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         self._pace = ServiceRate(options.rate, options.workers, options.spread) if options.rate > 0 else None
         self._workers = asyncio.Semaphore(options.workers)
@@ -117,10 +118,17 @@ class StandIn:
             if reply := self._chooser.choose(self.faults.replies, stage, sender, recipient, time.monotonic()):
                 self._record_met(stage, recipients)
                 return reply.wire.decode().removesuffix("\r\n")
-        if stage == "mail" and random.random() < self.faults.error_rate:
+        if self._draw_error(stage):
             self._record_met(stage, recipients)
             return "451 4.3.0 Try again later"
         return ""
+
+    def _draw_error(self, stage: str) -> bool:
+        """Return True if the command of this stage is to fail with a temporary error."""
+        if stage == "dot" and self.faults.error_interval:
+            self._dot_count += 1
+            return self._dot_count % self.faults.error_interval == 0
+        return stage == "mail" and random.random() < self.faults.error_rate
 
     async def meet_faults(self, stage: str, sender: str = "", recipients: Sequence[str] = ("",)) -> str:
         """Hang at a stage if the faults say so. Then return their negative reply, or an empty string."""

@@ -126,13 +126,17 @@ def test_the_failover_test_passes(desk: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_demo_tells_of_a_detour_on_one_screen(desk: Path) -> None:
+def test_the_demo_tells_of_a_detour_and_of_the_scores_on_one_screen(desk: Path) -> None:
     story = succeed(list_commands(FIRST)[0], desk)
     assert len(story.splitlines()) <= 50
     assert max(map(len, story.splitlines())) <= 100
     assert re.search(r"main took \d+.*through node [BC]", story.split("\n\n")[2]), story
     assert story.count("next hop  ") == 1
-    assert "No mail was lost: the cluster accepted 100 messages" in story
+    unreliable = story.partition("\n3. ")[2].partition("\n\n")[0]
+    scores = {name: int(score) for name, score in re.findall(r"(\w+) is .* reliability (\d+)%", unreliable)}
+    assert scores["second"] < scores["third"], story
+    assert "Result: third took" in unreliable, story
+    assert re.search(r"No mail was lost: the cluster accepted (\d{3}) messages, and the providers got all \1 ", story)
 
 
 @pytest.mark.alone

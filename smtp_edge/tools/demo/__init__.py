@@ -1,7 +1,7 @@
 """The demo: it starts a real cluster on loopback, breaks parts of it, and accounts for every message.
 
     run             plays one of the scenes, and cleans up afterwards
-    tour            the default scene: four faults, each told in a paragraph
+    tour            the default scene: five faults, each told in a paragraph
     failover        the scene `mail`: smart hosts die, swallow mail and hang, a node is killed, and a burst comes
     replication     the third scene: a database table is copied by mail, over `cuttable_links`
     cluster         configures the nodes and smart hosts, which `smtp_edge.testing` runs

@@ -227,3 +227,15 @@ async def test_a_degraded_host_fails_its_share_of_the_messages(bench: Bench, mon
         replies.append(await client.ask("MAIL FROM:<a@x.test>"))
         await client.ask("RSET")
     assert 15 < replies.count("451 4.3.0 Try again later") < 35
+
+
+async def test_a_host_with_an_error_interval_fails_every_third_message_and_does_not_keep_it(bench: Bench) -> None:
+    bench.host.set_faults(Faults(error_interval=3))
+    client = await bench.connect()
+    codes = []
+    for number in range(6):
+        await begin(client)
+        client.writer.write(stuff(build_message(f"m-{number}")))
+        codes.append((await client.reply())[:3])
+    assert codes == ["250", "250", "451", "250", "250", "451"]
+    assert len(bench.records()) == 4
