@@ -133,7 +133,7 @@ class MeshResults(RunningMesh):
         """Return the routing graph that a relay has now, as a read-only `networkx.DiGraph`. Raises MeshError.
 
         Nodes are the names of the relays and hosts. Edges are the links that the relay believes can carry mail: of the
-        class `class_id`, or of any class if that is empty. `docs/routing.md` lists the attributes.
+        class `class_id`, or of any class if that is empty. `docs/automation.md` lists the attributes.
         """
         running = self.relays.get(self._topology.expand(self._topology.check_relay(relay))[0])
         if running is None or not running.alive:
