@@ -27,6 +27,8 @@ LOCKS = ("requirements.lock", "requirements-extras.lock")
 PARTS = {"wheel": "python", "git": "python", "debian": "debian", "image": "image", "compose": "image", "chart": "image"}
 """The parts of the trial, each with the kind of files that it needs."""
 OWN_BASE = "localhost/smtpmesh-base"
+BOOTSTRAP = "mmdebstrap"
+"""The value of `--base` with which buildah builds on Debian's packages, and asks no registry."""
 
 
 class Build:
@@ -101,8 +103,10 @@ class Build:
         tag = self.version.replace("+", "-")  # a tag cannot contain a plus sign
         name, file = f"smtpmesh:{tag}", folder / f"smtpmesh-{tag}-image.tar"
         words = ["-t", name, "-f", "deploy/Dockerfile", "--build-arg", f"EXTRAS={self.extras}"]
-        words += ["--build-arg", f"BASE={self.base}"] if self.base else []
-        if has_docker():
+        bootstraps = self.base == BOOTSTRAP
+        if self.base and not bootstraps:
+            words += ["--build-arg", f"BASE={self.base}"]
+        if not bootstraps and has_docker():
             self._run("docker", "build", *words, ".")
             self._run("docker", "save", "-o", file, name)
             return
@@ -112,6 +116,9 @@ class Build:
         build = [*buildah, "bud", "--format=docker", "--isolation=chroot", "--layers"]  # OCI has no HEALTHCHECK
         usual = re.findall(r"ARG BASE=(.*)", (self.provide("source") / "deploy/Dockerfile").read_text())
         if not self.base and subprocess.call([*buildah, "pull", "--quiet", "--retry=0", *usual]):
+            print("the base image cannot be pulled, so one is made from Debian's packages", file=sys.stderr)
+            bootstraps = True
+        if bootstraps:
             words += self._work_without_registry(build)
         run(*build, *words, ".", folder=self.provide("source"))
         run(*buildah, "push", "--quiet", name, f"docker-archive:{file}:{name}")
@@ -122,7 +129,6 @@ class Build:
         Such a network often has a mirror of the package index that only this machine's pip knows or trusts, so the
         build gets its wheels from a folder.
         """
-        print("the base image cannot be pulled, so one is made from Debian's packages", file=sys.stderr)
         base = self.cache / "base"
         if not base.exists():
             with completing(base) as folder:
@@ -154,7 +160,7 @@ def main() -> None:
         print("changes that are not committed are left out", file=sys.stderr)
     if options.debian and not shutil.which("dpkg-deb"):
         sys.exit("the Debian packages can only be built on Debian; add --no-debian to leave them out")
-    if options.image and not (has_docker() or shutil.which("buildah")):
+    if options.image and not (shutil.which("buildah") or has_docker()):
         sys.exit("the image needs a working docker or buildah; add --no-image to leave it out")
     if not options.trial and ".dev" not in build.version:
         sys.exit(f"{build.version} is a release, so its files must pass the trial")
@@ -178,7 +184,7 @@ def add_build_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--cache", type=Path, default=cache, metavar="FOLDER", help="the default is build/release")
     parser.add_argument("--commit", default="HEAD", help="the default is the last commit")
     parser.add_argument("--extras", default="", metavar="EXTRA,...", help="extras to add to the package and the image")
-    parser.add_argument("--base", default="", metavar="IMAGE", help="another Debian image to build the image on")
+    parser.add_argument("--base", default="", metavar="IMAGE", help=f"a Debian image to build on, or {BOOTSTRAP}")
 
 
 def has_docker() -> bool:
