@@ -51,8 +51,10 @@ QUICK_COUNT = 3
 """This many quick replies in a row are enough to lower the usual time."""
 LATE_COUNT = 3
 """A hop that has only ever answered late is slow after this many replies. Fewer may show the lengths of hangs."""
-DELAY_MAX_S = 10.0
+DELAY_MAX_S = 7.0
 """Until then, a late reply within this time is expected again, because hosts delay replies so long on purpose."""
+DELAY_MARGIN_S = 0.5
+"""Such a reply may come this much later. If it only ended a hang, the next hang costs up to the sum of both."""
 HOPS_MAX = 10_000
 """Most hops whose times are kept. The table is cleared when full."""
 
@@ -79,7 +81,7 @@ class _Times:
     def guess_patience_s(self) -> float:
         """Return the patience while the usual time is not known."""
         delays_s = [took_s for took_s in self.latest_s if took_s <= DELAY_MAX_S]
-        return LAST_FACTOR * min(delays_s) if delays_s else self.first_s
+        return min(delays_s) + DELAY_MARGIN_S if delays_s else self.first_s
 
 
 class Patience:

@@ -76,3 +76,11 @@ def test_a_late_reply_of_a_peer_does_not_become_its_usual_time() -> None:
 @pytest.mark.parametrize(("recipient_count", "expected_s"), [(1, 5.5), (3, 11.5), (500, 14.5)])
 def test_an_envelope_gets_time_for_each_recipient(recipient_count: int, expected_s: float) -> None:
     assert Patience().allow(Step.MAIL, recipient_count=recipient_count) == expected_s
+
+
+@pytest.mark.parametrize(("times_s", "expected_s"), [([6.5], 7), ([6.5, 8], 7), ([7], 7.5), ([8], 5.5)])
+def test_first_replies_that_are_a_little_late_are_expected_again(times_s: list[float], expected_s: float) -> None:
+    patience = Patience()
+    for took_s in times_s:
+        patience.note_reply(Step.RCPT, took_s)
+    assert patience.allow(Step.RCPT) == expected_s
