@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from smtp_edge.envelope import Recipient
-from smtp_edge.sinks.api import Avoid, Route, Unreachable
+from smtp_edge.sinks.api import Avoid, Route, RouteRequest, Unreachable
 
 STALL_S = 1.0
 """If no further answer comes in this time, the recipients that have one go on without the others."""
 YIELD_EVERY = 5
 """A task lets others run after this many answers, because a table in memory answers without waiting."""
+KEEP_S = 5.0
+"""How long an answer is kept for a part, which is first stored and loaded. Meanwhile the table may change."""
 SinkAnswer = Route | Unreachable | Avoid | None
 
 
@@ -25,6 +27,18 @@ class Divided:
     """The result for a delivery whose recipients take different ways. Each part is to become a delivery."""
 
     parts: Sequence[tuple[Recipient, ...]]
+    answers: Mapping[Recipient, SinkAnswer] = field(default_factory=dict, compare=False)
+
+    def keep_answers(self, delivery: RouteRequest, kept: dict[RouteRequest, SinkAnswer]) -> None:
+        """Put the answer for each part of a delivery into `kept`, and remove it after `KEEP_S`.
+
+        A second question about a part could wait behind those that hang.
+        """
+        for part in self.parts:
+            if part[0] in self.answers:
+                request = replace(delivery, recipients=part)
+                kept[request] = self.answers[part[0]]
+                asyncio.get_running_loop().call_later(KEEP_S, kept.pop, request, None)
 
 
 async def ask_each(
@@ -58,7 +72,10 @@ async def ask_each(
             task.cancel()
     if not answers:
         raise asyncio.CancelledError
-    return _group(recipients, answers)
+    # The next round begins where this one has ended, or the same questions would hang in front of the others.
+    rest = list(unasked)
+    asked = recipients[: len(recipients) - len(rest)]
+    return _group([*rest, *asked], answers)
 
 
 def _group(recipients: Sequence[Recipient], answers: Mapping[Recipient, SinkAnswer]) -> SinkAnswer | Divided:
@@ -66,7 +83,7 @@ def _group(recipients: Sequence[Recipient], answers: Mapping[Recipient, SinkAnsw
     for recipient in recipients:
         key = _build_key(answers[recipient]) if recipient in answers else "unanswered"
         parts.setdefault(key, []).append(recipient)
-    return answers[recipients[0]] if len(parts) == 1 else Divided(list(map(tuple, parts.values())))
+    return answers[recipients[0]] if len(parts) == 1 else Divided(list(map(tuple, parts.values())), answers)
 
 
 def _build_key(answer: SinkAnswer) -> Hashable:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.tables.sockets import CONNECTIONS_MAX
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import each_recipient
@@ -70,8 +71,40 @@ async def test_trouble_with_one_recipient_spares_the_others(monkeypatch: pytest.
     assert await SinkChain([Binding("table", ByName())]).route(request) == each_recipient.Divided([(bad,), (*good,)])
 
 
+async def test_a_part_takes_its_answer_along_once() -> None:
+    sink = ByName()
+    chain = SinkChain([Binding("table", sink)])
+    one, two = map(Recipient, list_addresses(1, "one", "two"))
+    request = RouteRequest("Q1", "", (one, two), "default", 100, (), 0)
+    await chain.route(request)
+    sink.is_closed = True
+    assert await chain.route(replace(request, recipients=(one,))) == Route((NextHop("host:one"),))
+    assert isinstance(await chain.route(replace(request, recipients=(one,))), Unreachable)
+    assert isinstance(await chain.route(replace(request, recipients=(two,), avoid=("host:two",))), Unreachable)
+
+
 async def test_a_delivery_in_doubt_or_in_a_handover_stays_whole() -> None:
     chain = SinkChain([Binding("table", ByName()), Binding("rest", Ordered("peer:b"))])
     request = RouteRequest("Q1", "", tuple(map(Recipient, list_addresses(1, "one", "two"))), "default", 100, (), 0)
     assert await chain.route(replace(request, prefer="peer:c")) == Route((NextHop("peer:c"),))
     assert await chain.route(replace(request, hand_over=True)) == Route((NextHop("peer:b"),))
+
+
+class Pooled(ByName):
+    """Has as many connections as a table at a server."""
+
+    def __init__(self) -> None:
+        self.connections = asyncio.Semaphore(CONNECTIONS_MAX)
+
+    async def route(self, delivery: RouteRequest) -> Route | Unreachable:
+        async with self.connections:
+            return await super().route(delivery)
+
+
+async def test_hanging_questions_that_fill_a_pool_spare_the_other_recipients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(each_recipient, "STALL_S", 0.05)
+    async with Bench(tmp_path, Pooled()) as bench:
+        await bench.acceptor.accept(message(*list_addresses(50, "hangs", "one", "two")))
+        await until(lambda: sum(count for _, count in list_sent(bench)) == 100)
