@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from contextlib import redirect_stdout
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -46,7 +47,8 @@ def check_config(config: Path, as_json: bool) -> None:
     config = write_container_config(config, trial=True)
     is_trial = config != given  # the trial of a container's variables has a key of its own, whose id means nothing
     if as_json:
-        result = _examine(config)
+        with redirect_stdout(sys.stderr):  # a sink may print when it is loaded
+            result = _examine(config)
         if is_trial:
             result["nodes"] = []
         click.echo(to_json_object(result))
@@ -77,7 +79,8 @@ def _check_lone_file(config: Path, *, as_json: bool) -> None:
     """Check a cluster.toml without a node, and print the result. Exit with 78 on a mistake."""
     from smtp_edge.setup.lone_file import check_lone_file
 
-    result = check_lone_file(config)
+    with redirect_stdout(sys.stderr):  # a sink may print when it is loaded
+        result = check_lone_file(config)
     if as_json:
         click.echo(
             to_json_object(_describe(config, result.problems, result.warnings) | {"unchecked": result.unchecked})

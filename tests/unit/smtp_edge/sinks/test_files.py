@@ -1,5 +1,6 @@
 """A sink in a file beside the configuration: how it is found, refused and tried."""
 
+import json
 import os
 import subprocess
 import sys
@@ -58,6 +59,17 @@ def test_the_file_is_found_beside_the_configuration_and_nothing_is_written(folde
     (binding,) = load_bindings(load_configuration(folder / "node.toml", files=False)[0].sink)
     assert (binding.name, binding.handles("route")) == ("Own", True)
     assert not (folder / "__pycache__").exists()
+
+
+@pytest.mark.parametrize("name", ["cluster.toml", "node.toml"])
+def test_what_a_sink_prints_stays_out_of_the_json(tmp_path, name):
+    assert CliRunner().invoke(cli, ["init", str(tmp_path), "--address=127.0.0.1"]).exit_code == 0
+    (tmp_path / "cluster.toml").write_text(CLUSTER)
+    with (tmp_path / "node.toml").open("a") as file:
+        file.write('[[sink]]\nuse = "./own.py:Own"\n')
+    (tmp_path / "own.py").write_text(f"print('loaded')\n{TO_C}")
+    result = CliRunner().invoke(cli, ["check-config", "--json", f"--config={tmp_path / name}"])
+    assert (json.loads(result.stdout)["problems"], result.stderr) == ([], "loaded\n")
 
 
 def link_to_open_file(path):
