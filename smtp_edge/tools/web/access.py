@@ -71,7 +71,7 @@ class TokenGate:
         if self._is_token(request.query.get("token", "")):
             raise web.HTTPFound(f"/{self._token}/", headers={"Cache-Control": "no-store"})
         if not self._is_token(request.match_info.get("token", "")):
-            raise web.HTTPForbidden(text="open the address that `smtpmesh web` printed")
+            raise web.HTTPForbidden(text="open the whole address that was printed at the start, with its token")
         return self._visitor
 
     def _is_token(self, given: str) -> bool:

@@ -40,6 +40,7 @@ async def read_page(browser: ClientSession) -> dict[str, object]:
 async def test_nobody_gets_in_without_the_token(address: str, path: str) -> None:
     async with ClientSession(address) as stranger, stranger.get(path) as answer:
         assert answer.status == 403
+        assert "smtpmesh web" not in await answer.text()  # the sandbox has this server too
 
 
 async def test_another_name_for_this_machine_is_refused(browser: ClientSession) -> None:
