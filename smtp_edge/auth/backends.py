@@ -40,7 +40,7 @@ def load_authenticator(section: AuthSettings) -> Authenticator:
         raise AuthError(f"the settings do not fit: {error}; it takes: {accepted}") from None
     except AuthError:
         raise
-    except Exception as error:  # a user's class may raise anything
+    except (Exception, SystemExit) as error:  # a user's class may raise anything
         raise AuthError(describe_error(error)) from error
 
 
@@ -62,7 +62,7 @@ async def stop_authenticators(authenticators: Mapping[str, Authenticator]) -> No
         try:
             async with asyncio.timeout(STOP_S):
                 await authenticator.stop()
-        except Exception:
+        except (Exception, SystemExit):
             # Event auth.stop_failed: An authenticator raised an exception when it was stopped.
             log.exception("auth.stop_failed", auth=name)
 
@@ -82,7 +82,7 @@ async def _start(section: AuthSettings) -> Authenticator:
             await authenticator.start()
     except AuthError as error:
         raise AuthError(f"auth {section.name}: {error}") from error
-    except Exception as error:  # a user's class may raise anything
+    except (Exception, SystemExit) as error:  # a user's class may raise anything
         reason = describe_error(error)
         raise AuthError(f"auth {section.name}: {section.use} does not start: {reason}") from error
     return authenticator
@@ -97,9 +97,10 @@ def _load_class(use: str) -> type[Authenticator]:
         return BUILT_IN[use]
     try:
         backend = import_named(use, ENTRY_POINTS)
-    except Exception as error:  # the module's code may raise anything
+    except (Exception, SystemExit) as error:  # the module's code may raise anything
+        reason = describe_error(error)
         known = ", ".join(BUILT_IN)
-        text = f"{use!r} is neither {known}, nor an entry point of {ENTRY_POINTS}, nor module:Class ({error})"
+        text = f"{use!r} is neither {known}, nor an entry point of {ENTRY_POINTS}, nor module:Class ({reason})"
         raise AuthError(text) from None
     if not (isinstance(backend, type) and issubclass(backend, Authenticator)):
         raise AuthError(f"{use!r} is not a class derived from smtp_edge.auth.api.Authenticator")

@@ -41,6 +41,9 @@ def describe_error(error: BaseException) -> str:
     """Return the text of an exception. For one without a text, spell out its class: `connection reset`."""
     if isinstance(error, KeyError) and error.args:  # its text is only the key
         return f"{error} is missing"
+    if isinstance(error, SystemExit):  # a user's code has called sys.exit
+        reason = f": {tidy_error_text(error.code)}" if isinstance(error.code, str) else ""
+        return f"it ends the program{reason}"
     if text := tidy_error_text(str(error)):
         return text
     if isinstance(error, TimeoutError):

@@ -34,8 +34,6 @@ def load_class(file: CodeFile) -> object:
 def describe_sink_error(error: BaseException) -> str:
     """Return the text of an exception in a sink's code. For a sink in a file, it begins with the file and the line."""
     text = describe_error(error)
-    if isinstance(error, SystemExit):
-        text = f"it ends the program: {text}" if isinstance(error.code, str) else "it ends the program"
     place = _find_place(error)
     return f"{place}: {text}" if place else text
 

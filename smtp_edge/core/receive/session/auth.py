@@ -79,7 +79,7 @@ class PasswordCheck:
             except ServerOut as error:
                 self._server.note_refusal()
                 return self._refuse(UNAVAILABLE, str(error), user, client)
-            except Exception:
+            except (Exception, SystemExit):
                 # Event auth.bug: An authenticator had an unexpected error, so the client got 454.
                 log.exception("auth.bug", client=client.address, user=user)
                 return UNAVAILABLE, ""

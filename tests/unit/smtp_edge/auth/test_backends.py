@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
@@ -35,6 +36,8 @@ class Noted(Authenticator):
         events.append(f"stop {self.name}")
         if self.fault == "stop":
             raise RuntimeError("cannot stop")
+        if self.fault == "exit":
+            raise SystemExit
 
 
 def section(name: str, **words: str) -> AuthSettings:
@@ -68,8 +71,9 @@ async def test_one_that_does_not_start_stops_the_others_and_is_named(fault: str,
     assert events == ["start a", "stop a"]
 
 
-async def test_a_failure_to_stop_does_not_keep_the_others_from_stopping() -> None:
-    started = await start_authenticators([section("a", fault="stop"), section("b")])
+@pytest.mark.parametrize("fault", ["stop", "exit"])
+async def test_a_failure_to_stop_does_not_keep_the_others_from_stopping(fault: str) -> None:
+    started = await start_authenticators([section("a", fault=fault), section("b")])
     with capture_logs() as lines:
         await stop_authenticators(started)
     assert events[2:] == ["stop a", "stop b"]
@@ -80,3 +84,12 @@ def test_a_listener_gets_the_backend_that_it_names() -> None:
     named = {name: Noted(name) for name in "ab"}
     assert load_for(ListenerSettings(listen="127.0.0.1:0", auth="b"), named) is named["b"]
     assert load_for(ListenerSettings(listen="127.0.0.1:0"), named) is None
+
+
+@pytest.mark.parametrize("place", ["if True", "def __init__(self)", "async def start(self)"])
+async def test_code_that_exits_is_a_mistake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+    code = f"from smtp_edge.auth.api import *\nclass Own(Authenticator):\n  {place}: raise SystemExit('no key')"
+    (tmp_path / f"{tmp_path.name}.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(AuthError, match=r"auth a: .*it ends the program: no key"):
+        await start_authenticators([parse_section(AuthSettings, {"name": "a", "use": f"{tmp_path.name}:Own"})])

@@ -19,7 +19,7 @@ from smtp_edge.reply import Reply
 class Backend(Authenticator):
     """Accepts everybody, or raises `error`."""
 
-    def __init__(self, error: Exception | None = None) -> None:
+    def __init__(self, error: BaseException | None = None) -> None:
         self.error = error
 
     async def verify(self, user: str, password: str, client: Client) -> str:
@@ -44,8 +44,8 @@ async def test_a_possible_name_is_left_to_the_backend(user: str) -> None:
     assert await log_in(Backend(), user) == (235, user)
 
 
-@pytest.mark.parametrize("error", [AuthUnavailable("down"), RuntimeError("a bug")])
-async def test_a_backend_that_fails_lets_nobody_in_and_refuses_nobody_for_good(error: Exception) -> None:
+@pytest.mark.parametrize("error", [AuthUnavailable("down"), RuntimeError("a bug"), SystemExit(1)])
+async def test_a_backend_that_fails_lets_nobody_in_and_refuses_nobody_for_good(error: BaseException) -> None:
     assert await log_in(Backend(error), "ann") == (454, "")
 
 
