@@ -16,6 +16,7 @@ from router.explain.conditions import Condition
 from router.explain.reports import Candidate
 from router.explain.verdicts import DecidedCase, judge, leads_to
 from router.links.measured_link import MeasuredLink
+from router.policy import name_route
 from router.refusals.suspensions import Suspensions
 from router.sites.sites import Sites
 
@@ -190,7 +191,8 @@ def add_condition(candidate: Candidate, condition: Condition, class_id: str, now
     """
     reason = candidate.reason
     if condition.suspension is not None:
-        reason = f"refuses mail of class {class_id} for {now - condition.suspension.since:.0f} s: {condition.reason}"
+        lasted_s = now - condition.suspension.since
+        reason = f"refuses mail of route {name_route(class_id)} for {lasted_s:.0f} s: {condition.reason}"
     elif condition.state is HopState.HANGING and candidate.verdict is not CandidateVerdict.EDGE_DOWN:
         reason = f"{reason}; {condition.reason}"
     elif condition.state is HopState.REFUSING and candidate.state in WORKING_STATES:

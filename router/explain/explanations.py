@@ -174,7 +174,7 @@ class Explanations:
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
         """Return why a class cannot be pinned to a hop, or an empty string if it can."""
         if class_id not in self.views.classes:
-            return f"there is no class {class_id!r} here; there are: {', '.join(sorted(self.views.classes)) or 'none'}"
+            return f"there is no route {class_id!r} here; there are: {', '.join(sorted(self.views.classes)) or 'none'}"
         view = self.views.get(class_id, now)
         if hop in view.list_barred(gate.POLICY):
             return f"the route's policy keeps {class_id} from {hop.id}: {view.bars[hop]}"
@@ -182,7 +182,7 @@ class Explanations:
             return f"{hop.id} is set aside by its canaries; `smtpmesh host undrain {hop.name}` brings it back"
         exits = [link.hop.id for link in view.exits]
         if hop.kind is not PEER and hop.id not in exits:
-            return f"{hop.id} is no exit of the class {class_id} here; there are: {', '.join(exits) or 'none'}"
+            return f"{hop.id} is no smart host of the route {class_id} here; there are: {', '.join(exits) or 'none'}"
         return "" if self.adjacency.get(hop) is not None else f"there is no link to {hop.id} here"
 
     # -- the whole cluster ---------------------------------------------------------------------------------------------
@@ -201,9 +201,13 @@ class Explanations:
             arcs = list_arcs()
             bound = compute_bound(without_backups(arcs), self.node_id, no_transit=no_transit)
             paths = find_paths(arcs, self.node_id, no_transit=no_transit)
+            guessed = {
+                (arc.origin, arc.hop.name if arc.hop.kind is PEER else arc.hop.id) for arc in arcs if arc.is_guess
+            }
             return Explanation(
                 decision=decision,
                 bound_mps=bound.flow_mmps / 1000,
+                bound_proven=guessed.isdisjoint(bound.cut),
                 bottleneck=tuple(f"{name(tail)} -> {name(head)}" for tail, head in bound.cut),
                 paths=tuple(" -> ".join(map(name, path)) for path in paths),
             )

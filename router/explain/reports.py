@@ -136,3 +136,5 @@ class Explanation:
     """The links that limit the maximum flow (a minimum cut), each as `NODE_NAME -> HOP_LABEL`."""
     paths: tuple[str, ...]
     """Up to four shortest paths from this node to an exit, each as `a -> b -> host:x`."""
+    bound_proven: bool = False
+    """True if the capacities of all links of the bottleneck are measured."""

@@ -73,7 +73,7 @@ def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
     if pin is None or link.hop == pin.hop:
         return None
     left_s = pin.until - decided.case.now
-    return Finding(CandidateVerdict.PINNED_ELSEWHERE, f"the class is pinned to {pin.hop.id} for {left_s:.0f} s more")
+    return Finding(CandidateVerdict.PINNED_ELSEWHERE, f"the route is pinned to {pin.hop.id} for {left_s:.0f} s more")
 
 
 def _judge_by_route(case: Case, link: MeasuredLink) -> Finding | None:
@@ -81,7 +81,7 @@ def _judge_by_route(case: Case, link: MeasuredLink) -> Finding | None:
     destination = case.view.destination
     if link.is_exit and link.hop.id not in (*destination.exits, *destination.fallbacks):
         by_sink = ", but a route sink names it for some mail" if link.is_named else ""
-        return Finding(CandidateVerdict.POLICY, f"the route {case.query.class_id} does not use it{by_sink}")
+        return Finding(CandidateVerdict.POLICY, f"the route {destination.served_as} does not use it{by_sink}")
     return None
 
 
@@ -98,7 +98,7 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
             CandidateVerdict.NO_TRANSIT, "it takes no mail from other nodes (policy, draining or overloaded)"
         )
     if node_id not in decided.case.view.compute_ranks():
-        return Finding(CandidateVerdict.NO_PATH, "it reaches no exit of the class without this node")
+        return Finding(CandidateVerdict.NO_PATH, "it reaches no host of the route without this node")
     if len(trace) >= decided.hops_max:
         return Finding(CandidateVerdict.POLICY, f"the message made all {decided.hops_max} transfers that it may")
     return None
@@ -150,12 +150,12 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Fin
             return Finding(first_obstacle.reason.verdict, f"it leads to {paths[0].exit.id}, but {first_obstacle}")
         if any(leads_to(link, tier) for tier in decided.case.view.tiers if tier not in decided.tiers_in_use):
             return Finding(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
-        return Finding(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to an exit")
+        return Finding(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to a host of the route")
     if allowed <= 0:
         exits = ", ".join(sorted(hop.id for hop in decided.paths[link.hop]))
         return Finding(CandidateVerdict.NO_ROOM, f"it has as much mail as it can soon pass on to {exits}")
     if decided.chosen is None:
-        return Finding(CandidateVerdict.NO_GAIN, "the mail leaves sooner if it waits for an exit of this node")
+        return Finding(CandidateVerdict.NO_GAIN, "the mail leaves sooner if this node sends it itself")
     return None
 
 
@@ -175,7 +175,7 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
     if link.is_exit and (reason := _explain_by_tier(decided, link) or _explain_by_scores(decided, link)):
         return reason
     if chosen is None or chosen.is_exit:
-        return "another exit is next in turn" if link.is_exit else "an exit comes first"
+        return "another smart host is next in turn" if link.is_exit else "this node can send it itself"
     return "the path through another node is shorter, or less mail waits there"
 
 

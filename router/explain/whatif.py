@@ -13,7 +13,8 @@ is the sum over all nodes, before any change. Peer links have no limit here: it 
 by the mail that it was given.
 
 The capacity is the measured rate (`LinkState.sustained_mmps`), not the estimate, which is higher while a link is not
-full. An exit that was never at its limit may carry more than the forecast says.
+full. An exit that has not been full lately has no measured capacity. It is assumed to take all that its configured
+limits allow, so that no backlog and no overflow is predicted from a guess.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class ExitForecast:
     capacity_mps: float
     runs_out_s: float | None = None
     """The time until a quota of the exit is used up, if that happens within the period of the forecast."""
+    seen_mps: float | None = None
+    """If the capacity is only a guess, the most that the exit has taken lately."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,15 +107,21 @@ def forecast(
     """
     remaining = [arc for arc in arcs if _survives(arc, hypothesis)]
     demand = _move_clients(demand_mps, relays or demand_mps.keys(), hypothesis.relays_down)
-    capacities = _assume_capacities(capacities_mps or exit_capacities(arcs), limits_mps or {}, remaining, hypothesis)
-    fluid = _Fluid(remaining, demand, dict(capacities), no_transit)
+    limits = limits_mps or {}
+    capacities = _assume_capacities(capacities_mps or exit_capacities(arcs), limits, remaining, hypothesis)
+    seen = _list_unmeasured(arcs, hypothesis)
+    room = _lift_guesses(capacities, seen, limits, sum(demand.values()))
+    fluid = _Fluid(remaining, demand, room, no_transit)
     _serve(fluid, [arc for arc in remaining if arc.hop.kind is not PEER], demand, capacities)
     transfers = [(sender, receiver, mps) for (sender, receiver), mps in fluid.moved.items() if mps >= NEGLIGIBLE_MPS]
     return Forecast(
         offered_mps=sum(demand_mps.values()),
         delivered_mps=sum(fluid.delivered.values()),
         bound_mps=_compute_bound(remaining, demand, capacities, no_transit),
-        exits=tuple(ExitForecast(hop, fluid.delivered.get(hop, 0.0), mps) for hop, mps in sorted(capacities.items())),
+        exits=tuple(
+            ExitForecast(hop, fluid.delivered.get(hop, 0.0), mps, seen_mps=seen.get(hop))
+            for hop, mps in sorted(capacities.items())
+        ),
         transfers=tuple(sorted(transfers)),
         stranded=_list_stranded(remaining, demand, no_transit),
     )
@@ -125,6 +134,27 @@ def exit_capacities(arcs: Iterable[Arc]) -> dict[Hop, float]:
         if arc.hop.kind is not PEER:
             capacities[arc.hop] = capacities.get(arc.hop, 0.0) + (arc.sustained_mmps or arc.capacity_mmps) / 1000
     return capacities
+
+
+def _list_unmeasured(arcs: Sequence[Arc], hypothesis: Hypothesis) -> dict[Hop, float]:
+    """Return the exits that no node has filled lately, each with the messages a second that it is known to take."""
+    measured = {arc.hop for arc in arcs if not arc.is_guess}
+    seen: dict[Hop, float] = {}
+    for arc in arcs:
+        if arc.hop.kind is not PEER and arc.hop not in measured:
+            seen[arc.hop] = seen.get(arc.hop, 0.0) + hypothesis.factors.get(arc.hop, 1) * arc.sustained_mmps / 1000
+    return seen
+
+
+def _lift_guesses(
+    capacities: Mapping[Hop, float], guessed: Collection[Hop], limits: Mapping[Hop, float], offered_mps: float
+) -> dict[Hop, float]:
+    """Return what each exit may take in the forecast: a working one that is not measured takes all up to its limit."""
+    room = dict(capacities)
+    for hop in guessed:
+        if room.get(hop):
+            room[hop] = min(offered_mps, limits.get(hop, offered_mps))
+    return room
 
 
 def _assume_capacities(

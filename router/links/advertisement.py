@@ -181,6 +181,7 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         counts=link.counts,
         classes=classes,
         sustained_mmps=round(1000 * link.capacity.sustained(now)) if carries_mail else 0,
+        capacity_proven=carries_mail and link.capacity.proven(now),
         revealed=link.revealed,
         taken=link.taken,
         awaits_large_mail=link.hop.kind is HopKind.SMART_HOST and link.awaits_large_mail(now),

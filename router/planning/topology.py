@@ -61,6 +61,8 @@ class Arc:
     terms: Terms = NO_TERMS
     hang: str = ""
     """The step at which mail hangs on the link, if its node keeps mail from it for that reason."""
+    is_guess: bool = False
+    """True if the capacity is not measured, because the link has not been full lately."""
 
     @property
     def needs_no_detour(self) -> bool:
@@ -194,6 +196,7 @@ class Topology:
             latency_s=link.latency_us / 1e6,
             link=link,
             full=is_full,
+            is_guess=not link.capacity_proven,
             arc=None if link.status in UNUSABLE else arc,
         )
         if hop.kind is HopKind.SMART_HOST and (old is None or old.classes != link.classes):
@@ -399,6 +402,7 @@ def list_measured_arcs(self_id: str, own: Iterable[MeasuredLink], now: float) ->
             sustained_mmps=round(1000 * link.capacity.sustained(now)),
             distance=link.distance,
             full=link.is_full(now),
+            is_guess=not link.capacity.proven(now),
             terms=link.terms,
             hang=link.hangs.step if link.hangs.is_ejected else "",
         )
@@ -417,6 +421,7 @@ def _build_advertised_arc(relay: str, hop: Hop, link: LinkState, *, is_full: boo
         sustained_mmps=link.sustained_mmps,
         distance=link.distance,
         full=is_full,
+        is_guess=not link.capacity_proven,
         terms=read_terms(link),
         hang=link.hang.step if link.hang and link.hangs else "",
     )

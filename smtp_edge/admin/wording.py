@@ -25,11 +25,12 @@ RULES = {
     "detour": "the shortest paths have failed, or lead through nodes that have had the message",
     "step back": "the only way on is back to a node that has had the message",
     "overdue": "the message has waited too long here, so it may take any path that has room",
-    "second opinion": "all exits here have refused the message, and it has another exit",
-    "pinned": "an operator has pinned the class to it",
-    "shortest path with room": "it is on the shortest path to an exit that has room",
+    "second opinion": "all smart hosts here have refused the message, and it has another one",
+    "pinned": "an operator has pinned the route to it",
+    "shortest path with room": "it is on the shortest path to a host that has room",
     "overflow": "the cheaper hosts are busy, and the mail may not wait for them any longer",
     "promised share": "it is, or leads to, a host that has had less than its promised share of the mail",
+    "it stays with the exit that refused it": "it stays with the smart host that refused it",
     "hold: no room": "the nodes on its paths have as much mail as they can soon pass on",
     "hold: no path": "no next hop can take it now",
     "hold: no slot": "all its next hops are busy",
@@ -40,7 +41,7 @@ RULES = {
     "hold: pinned, backing off": "the next hop to which it is pinned has just failed, and is tried again after a pause",
     "hold: pinned, its hop takes nothing": "the next hop to which it is pinned takes no mail now",
     "hold: pinned, it leads back": "it is pinned to a node that has had it before; that node may have a pin too",
-    "hold: pinned to an exit, not due": "it is pinned to an exit, and its next attempt is not due",
+    "hold: pinned to an exit, not due": "it is pinned to a host, and its next attempt is not due",
 }
 """Sentences for the router's short names of why it chooses a next hop, or lets mail wait. Programs get the names."""
 TIER_STATES = {"first": "is in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
@@ -83,6 +84,7 @@ def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
     The prefix `hold:` is dropped, because it would suggest that the mail is held. A remote server's reply stays as
     it is. `names` is as for `name_hop`.
     """
+    text = text.replace("waits for an exit that can take it: ", "waits for a host that can take it: ")
     text = _RULE.sub(lambda found: RULES.get(found[0], ""), text)
     end = reply.start() if (reply := _REPLY.search(text)) else len(text)
     return _HOP_ID.sub(lambda found: name_hop(found[0], names), text[:end]) + text[end:]
@@ -109,6 +111,12 @@ def reword_found(message: pb.FoundMessage) -> None:
 def is_measured(link: pb.NextHop | pb.Link) -> bool:
     """Return False while a link's availability and reliability are mostly the values that it has started with."""
     return link.samples >= SAMPLES_MEASURED
+
+
+def list_unproven(forecast: pb.Forecast) -> list[str]:
+    """Return the names of the smart hosts that a forecast gives more mail than they are known to take."""
+    guessed = (item for item in forecast.exits if item.HasField("seen_mps"))
+    return [name_hop(item.hop) for item in guessed if round(item.delivered_mps, 1) > round(item.seen_mps, 1)]
 
 
 def find_share(hop: pb.NextHop) -> float:

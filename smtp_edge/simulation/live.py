@@ -79,7 +79,7 @@ class LiveMesh:
         parts = [
             count_of(len(mesh.relay), "relay"),
             count_of(len(mesh.host), "host"),
-            count_of(len(mesh.route), "class", "classes"),
+            count_of(len(mesh.route), "route"),
         ]
         if self.events:
             parts.append(f"{count_of(len(self.events), 'link')} down")

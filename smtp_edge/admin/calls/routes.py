@@ -206,7 +206,7 @@ def _select_class(answers: Sequence[WhatIfAnswer], class_id: str) -> list[WhatIf
     if not chosen:
         known = ", ".join(answer.class_id for answer in answers)
         known = known or "none: domains that are delivered directly cannot be predicted"
-        raise CallError(f"there is no class {class_id!r}; there are: {known}", NOT_FOUND)
+        raise CallError(f"there is no route {class_id!r}; there are: {known}", NOT_FOUND)
     return chosen
 
 
@@ -223,7 +223,7 @@ def _check_class(node: Node, class_id: str) -> None:
     if domain and node.table.list_direct_rules(domain):  # the domain's class is created with its first mail
         return
     names = dict.fromkeys("mx:DOMAIN" if name.startswith(DIRECT_PREFIX) else name for name in known)
-    raise CallError(f"no class {class_id!r} here; there are: {', '.join(names)}", NOT_FOUND)
+    raise CallError(f"no route {class_id!r} here; there are: {', '.join(names)}", NOT_FOUND)
 
 
 def _resolve_node_id(node: Node, name_or_id: str) -> str:

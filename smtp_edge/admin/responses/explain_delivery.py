@@ -33,7 +33,7 @@ PARTLY_BOUNCED = "partly bounced"
 NEEDS = {
     CandidateVerdict.CHOSEN: "",
     CandidateVerdict.OUTRANKED: "its turn",
-    CandidateVerdict.NO_GAIN: "a shorter path to an exit, or that the shorter paths are full",
+    CandidateVerdict.NO_GAIN: "a shorter path to a host of the route, or that the shorter paths are full",
     CandidateVerdict.NO_SLOT: "room for another message",
     CandidateVerdict.NO_ROOM: "room for another message",
     CandidateVerdict.EDGE_DOWN: "to answer the next probe",
@@ -41,7 +41,7 @@ NEEDS = {
     CandidateVerdict.BACKING_OFF: "a short pause",
     CandidateVerdict.REFUSING: "to take such mail again",
     CandidateVerdict.POLICY: "another route, or another policy of this one",
-    CandidateVerdict.NO_PATH: "a path to an exit that does not lead back here",
+    CandidateVerdict.NO_PATH: "a path to a host of the route that does not lead back here",
     CandidateVerdict.NO_TRANSIT: "to accept mail for other nodes again",
     CandidateVerdict.DRAINING: "the end of its drain (`smtpmesh host undrain`)",
     CandidateVerdict.STANDBY: "that this node reaches none of its direct users",
@@ -202,7 +202,7 @@ def _explain(history: MessageHistory, delivery: QueuedDelivery, context: Deliver
         case DeliveryState.DEFERRED:
             return _Explanation(_explain_deferral(delivery), _explain_next(history, delivery, context))
         case DeliveryState.QUEUED:
-            text = f"it is on disk: {context.in_memory} deliveries of its class are in memory before it"
+            text = f"it is on disk: {context.in_memory} deliveries of its route are in memory before it"
             return _Explanation(text, "it is loaded when there is room in memory, the oldest first")
         case DeliveryState.CLAIMED:
             return _explain_claim(context)
@@ -270,7 +270,7 @@ def _explain_next(history: MessageHistory, delivery: QueuedDelivery, context: De
         if lifetime_left_s > 0
         else "; then it expires and is returned to the sender"
     )
-    sooner = ", or as soon as a next hop of its class recovers" if context.decision is not None else ""
+    sooner = ", or as soon as a next hop of its route recovers" if context.decision is not None else ""
     return f"attempt {delivery.attempts + 1} {when}{sooner}{after}"
 
 

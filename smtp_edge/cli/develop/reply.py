@@ -19,8 +19,8 @@ STEPS = {
     Step.BOUNCE: "bounces",
     Step.STAY: "waits, and is retried only at this host",
     Step.WAIT: "waits, and is retried",
-    Step.ELSEWHERE: "goes to another exit at once",
-    Step.OBSERVE: "goes to another exit after 3 s, unless the host accepts other mail",
+    Step.ELSEWHERE: "goes to another smart host at once",
+    Step.OBSERVE: "goes to another smart host after 3 s, unless the host accepts other mail",
     Step.THROTTLE: "waits until the node has slowed down; it never bounces for this",
 }
 CONSEQUENCES = {
@@ -122,9 +122,9 @@ def _describe(reading: Reading, code: int) -> dict[str, Any]:
         first, alone = (decide(reading, Evidence(), alternative=other) for other in (True, False))
         message = STEPS[first] if first is alone else f"{STEPS[first]}; if there is none, it {STEPS[alone]}"
         if reading.is_objection and first is not Step.OBSERVE:
-            message = f"is offered to its other exits; if none takes it, it {STEPS[alone]}"
+            message = f"is offered to its other smart hosts; if none takes it, it {STEPS[alone]}"
         elif about is About.SIZE:
-            message = message.replace("another exit", "an exit with a higher known size limit")
+            message = message.replace("another smart host", "a smart host with a higher known size limit")
         if alone is Step.BOUNCE:
             message += ", unless it is at least the third in a row that the host refuses"
         elif reading.permanent and about in (About.UNKNOWN, About.SENDER):

@@ -7,13 +7,14 @@ from typing import Any
 
 import click
 
+from router.policy import name_route
 from smtp_edge.admin import messages as pb
-from smtp_edge.admin.wording import name_hop, name_node
+from smtp_edge.admin.wording import list_unproven, name_hop, name_node
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.cli.shared.tables import table
 
 PER_S = "/s"
-ASSUMED = "Capacities are those measured so far: an exit that was never fully loaded may take more."
+ASSUMED = "A capacity is measured only while a smart host is full. Any other host is assumed to take all that it may."
 
 
 class Rate(click.ParamType):  # type: ignore[type-arg]
@@ -50,38 +51,54 @@ class Slow(click.ParamType):  # type: ignore[type-arg]
         return host, number
 
 
-def show_what_if(answer: pb.WhatIfResponse) -> str:
+def show_what_if(answer: pb.WhatIfResponse, *, is_load_given: bool = True) -> str:
     """Format the mail flow of each class now and after the assumed change, side by side."""
-    return "\n\n".join(
-        [
-            f"messages per second, as {answer.node_name} sees the cluster (database {answer.database_root[:8]})",
-            *(_show_class(item, answer.period_s) for item in answer.classes),
-            f"{_show_load(answer)}{ASSUMED}",
-        ]
-    )
+    parts = [f"messages per second, as {answer.node_name} sees the cluster (database {answer.database_root[:8]})"]
+    for item in answer.classes:
+        is_load_known = is_load_given or answer.current_load or not _has_guess(item.now)
+        lines = _show_rates(item, answer.period_s) if is_load_known else _show_shares(item)
+        if item.then.stranded:
+            lines.append(f"no smart host left: mail of {', '.join(map(name_node, item.then.stranded))} waits")
+        parts.append("\n".join(lines))
+    load = "The offered load is what clients submit now.\n" if answer.current_load else ""
+    return "\n\n".join([*parts, load + ASSUMED])
 
 
-def _show_load(answer: pb.WhatIfResponse) -> str:
-    return "The offered load is what clients submit now.\n" if answer.current_load else ""
+def _has_guess(part: pb.Forecast) -> bool:
+    return any(item.HasField("seen_mps") for item in part.exits)
 
 
-def _show_class(item: pb.ClassForecast, period_s: float) -> str:
+def _show_rates(item: pb.ClassForecast, period_s: float) -> list[str]:
     """Format the table of one class: its totals, its exits, and the transfers between nodes, now and after."""
-    rows = [("class " + item.class_id, "now", "after")]
-    rows += [
+    rows = [
         ("offered", f"{item.now.offered_mps:.1f}", f"{item.then.offered_mps:.1f}"),
-        ("delivered", f"{item.now.delivered_mps:.1f}", f"{item.then.delivered_mps:.1f}"),
+        ("delivered", _show_delivered(item.now), _show_delivered(item.then)),
         ("left waiting", _left_waiting(item.now), _left_waiting(item.then)),
-        ("limit", f"{item.now.bound_mps:.1f}", f"{item.then.bound_mps:.1f}"),
+        ("limit", _show_limit(item.now), _show_limit(item.then)),
     ]
     rows += _compare(_show_exits(item.now), _show_exits(item.then), absent="down", name=name_hop)
     rows += _compare(_show_transfers(item.now), _show_transfers(item.then), absent="-")
-    lines = [table(rows[0], rows[1:], fit=False)]
-    if item.then.stranded:
-        lines.append(f"no exit left: mail of {', '.join(name_node(node) for node in item.then.stranded)} waits")
-    lines += _show_quotas("now", item.now, period_s)
-    lines += _show_quotas("after", item.then, period_s)
-    return "\n".join(lines)
+    quotas = _show_quotas("now", item.now, period_s) + _show_quotas("after", item.then, period_s)
+    return [_format_table(item, rows), *quotas]
+
+
+def _show_shares(item: pb.ClassForecast) -> list[str]:
+    """Format only where the mail of a class would go, for a forecast whose load is itself a guess."""
+    now, then = ({it.hop: f"{it.share:.0%}" for it in part.exits} for part in (item.now, item.then))
+    rows = _compare(now, then, absent="down", name=name_hop)
+    return [_format_table(item, rows), "no mail comes now, and the capacity is not measured; --load gives rates"]
+
+
+def _format_table(item: pb.ClassForecast, rows: list[tuple[str, str, str]]) -> str:
+    return table((f"route {name_route(item.class_id)}", "now", "after"), rows, fit=False)
+
+
+def _show_delivered(part: pb.Forecast) -> str:
+    return f"{'up to ' if list_unproven(part) else ''}{part.delivered_mps:.1f}"
+
+
+def _show_limit(part: pb.Forecast) -> str:
+    return "not measured" if _has_guess(part) else f"{part.bound_mps:.1f}"
 
 
 def _show_quotas(column: str, part: pb.Forecast, period_s: float) -> list[str]:
@@ -96,9 +113,11 @@ def _show_quotas(column: str, part: pb.Forecast, period_s: float) -> list[str]:
 
 def _left_waiting(part: pb.Forecast) -> str:
     waiting = part.offered_mps - part.delivered_mps
-    if waiting >= 0.05:
-        return f"{waiting:.1f}"
-    return f"{waiting:.3f}" if waiting > max(0.001, 0.05 * part.offered_mps) else "nothing"
+    is_unsure = bool(list_unproven(part))
+    if waiting < 0.05 and waiting <= max(0.001, 0.05 * part.offered_mps):
+        return "not known" if is_unsure else "nothing"
+    figure = f"{waiting:.1f}" if waiting >= 0.05 else f"{waiting:.3f}"
+    return f"at least {figure}" if is_unsure else figure
 
 
 def _compare(
@@ -109,7 +128,14 @@ def _compare(
 
 
 def _show_exits(part: pb.Forecast) -> dict[str, str]:
-    return {it.hop: f"{it.delivered_mps:.1f} ({it.share:.0%}) of {it.capacity_mps:.1f}" for it in part.exits}
+    return {it.hop: f"{it.delivered_mps:.1f} ({it.share:.0%}){_show_capacity(it)}" for it in part.exits}
+
+
+def _show_capacity(item: pb.ExitForecast) -> str:
+    if not item.HasField("seen_mps"):
+        return f" of {item.capacity_mps:.1f}"
+    seen_mps = min(item.seen_mps, item.capacity_mps)  # a burst may have exceeded a configured rate
+    return f" of at least {seen_mps:.1f}" if seen_mps >= 0.05 else ", capacity not measured"
 
 
 def _show_transfers(part: pb.Forecast) -> dict[str, str]:

@@ -135,7 +135,7 @@ def _choose_tls(endpoint: Endpoint, login: SmartHostLogin) -> str:
 
 
 EXAMPLE_EXITS = """\
-[[smart_host]]                    # an exit; the same name on two nodes means the same host
+[[smart_host]]                    # the same name on two nodes means the same host
 name = "uplink-1"
 host = "127.0.0.1"
 port = 25

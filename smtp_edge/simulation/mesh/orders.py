@@ -63,7 +63,7 @@ class MeshOrders(RunningMesh):
         wanted = table.find_class(class_id)
         if wanted is None:
             raise MeshError(
-                f"there is no class {class_id!r}; {relay} has {', '.join(rule.name for rule in table.rules)}"
+                f"there is no route {class_id!r}; {relay} has {', '.join(rule.name for rule in table.rules)}"
             )
         if not self._topology.allows(wanted, hop):
             raise MeshError(f"mail of {class_id} does not leave by {hop}")
@@ -74,7 +74,7 @@ class MeshOrders(RunningMesh):
             return there != relay and not self._topology.link(here, there).missing
 
         if not self._topology.find_exits(hop, wanted, is_usable):
-            raise MeshError(f"mail of {class_id} that is pinned to {hop} can reach no exit from there")
+            raise MeshError(f"mail of {class_id} that is pinned to {hop} can reach no smart host from there")
 
     def _drain(self, draining: bool, name: str) -> None:
         """Begin or end the drain of the relay `name`, or of the host `name` at all relays that have it."""

@@ -140,7 +140,7 @@ class MeshResults(RunningMesh):
             raise MeshError(f"{relay} has no graph, because it is not running; run the mesh, or ask another relay")
         known = running.engine.class_ids
         if class_id and class_id not in known:
-            raise MeshError(f"there is no class {class_id!r}; {relay} has {', '.join(known)}")
+            raise MeshError(f"there is no route {class_id!r}; {relay} has {', '.join(known)}")
         names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
         return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # `check-config` and `sinks` import this module, and start fa
     from router.engine import RoutingEngine
     from router.planning.graph_copy import MeshGraph
 
-TOO_LARGE = Unreachable("no exit takes a message of this size", for_good=True, status="5.3.4")
+TOO_LARGE = Unreachable("no host takes a message of this size", for_good=True, status="5.3.4")
 """The answer that bounces a message which exceeds the size limit of every host (RFC 3463)."""
 
 

@@ -183,7 +183,7 @@ def test_all_mail_of_a_pinned_class_goes_by_one_hop_and_the_others_say_why_not()
     assert (decision.chosen, decision.rule) == (None, "hold: pinned, no slot")
     for hop in (host("a"), peer(2)):
         assert seen(decision, hop).verdict is CandidateVerdict.PINNED_ELSEWHERE
-        assert seen(decision, hop).reason == "the class is pinned to host:b for 3600 s more"
+        assert seen(decision, hop).reason == "the route is pinned to host:b for 3600 s more"
 
 
 def test_a_class_may_be_pinned_to_a_peer() -> None:
@@ -264,8 +264,8 @@ def test_a_pin_that_makes_no_sense_is_named() -> None:
     engine = with_peers(record(2, [link(host("a"))]), hosts=("a", "b"), via=("a",))
     assert engine.find_pin_fault(CLASS, host("a"), now=0.0) == ""
     assert engine.find_pin_fault(CLASS, peer(2), now=0.0) == ""
-    assert engine.find_pin_fault("nope", host("a"), now=0.0) == "there is no class 'nope' here; there are: default"
-    expected = "host:b is no exit of the class default here; there are: host:a"
+    assert engine.find_pin_fault("nope", host("a"), now=0.0) == "there is no route 'nope' here; there are: default"
+    expected = "host:b is no smart host of the route default here; there are: host:a"
     assert engine.find_pin_fault(CLASS, host("b"), now=0.0) == expected
     assert engine.find_pin_fault(CLASS, peer(3), now=0.0) == f"there is no link to peer:{node_id(3)} here"
 

@@ -290,8 +290,8 @@ def test_the_winner_is_named_to_the_losers() -> None:
     engine.set_backlog(CLASS, count=100)
     decision = engine.decide(RouteQuery(CLASS), now=0)
     assert decision.chosen == host("a")
-    assert candidate(decision, host("b")).reason == "another exit is next in turn"
-    assert candidate(decision, peer(2)).reason == "an exit comes first"
+    assert candidate(decision, host("b")).reason == "another smart host is next in turn"
+    assert candidate(decision, peer(2)).reason == "this node can send it itself"
     doubt = engine.decide(RouteQuery(CLASS, prefer=host("b")), now=0)
     assert candidate(doubt, host("a")).reason == "another hop may have the message already"
 

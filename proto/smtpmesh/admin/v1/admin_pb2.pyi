@@ -1158,6 +1158,7 @@ class ExplainResponse(_message.Message):
     EXPANDED_BY_FIELD_NUMBER: _builtins.int
     ROUTED_BY_FIELD_NUMBER: _builtins.int
     TABLE_ANSWER_FIELD_NUMBER: _builtins.int
+    BOUND_PROVEN_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     class_id: _builtins.str
@@ -1169,10 +1170,12 @@ class ExplainResponse(_message.Message):
     """max flow from this node to the exits of the class"""
     table_answer: _builtins.str
     """what a transport table says, in words; `route` then has only its hops, or is absent if"""
-    site: _builtins.str
+    bound_proven: _builtins.bool
     """it names none, and `bound_mps`, `bottleneck` and `paths` are empty
-    for direct delivery, as in NextHop
+    the capacities of all links in `bottleneck` are measured
     """
+    site: _builtins.str
+    """for direct delivery, as in NextHop"""
     @_builtins.property
     def route(self) -> Global___RouteEntry: ...
     @_builtins.property
@@ -1208,11 +1211,12 @@ class ExplainResponse(_message.Message):
         expanded_by: _abc.Iterable[_builtins.str] | None = ...,
         routed_by: _abc.Iterable[_builtins.str] | None = ...,
         table_answer: _builtins.str = ...,
+        bound_proven: _builtins.bool = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bottleneck", b"bottleneck", "bound_mps", b"bound_mps", "chosen", b"chosen", "class_id", b"class_id", "database_root", b"database_root", "expanded_by", b"expanded_by", "matched_rule", b"matched_rule", "paths", b"paths", "route", b"route", "routed_by", b"routed_by", "site", b"site", "table_answer", b"table_answer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bottleneck", b"bottleneck", "bound_mps", b"bound_mps", "bound_proven", b"bound_proven", "chosen", b"chosen", "class_id", b"class_id", "database_root", b"database_root", "expanded_by", b"expanded_by", "matched_rule", b"matched_rule", "paths", b"paths", "route", b"route", "routed_by", b"routed_by", "site", b"site", "table_answer", b"table_answer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1402,6 +1406,7 @@ class ExitForecast(_message.Message):
     CAPACITY_MPS_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
     RUNS_OUT_S_FIELD_NUMBER: _builtins.int
+    SEEN_MPS_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     delivered_mps: _builtins.float
     capacity_mps: _builtins.float
@@ -1410,6 +1415,8 @@ class ExitForecast(_message.Message):
     """of what is delivered, 0..1"""
     runs_out_s: _builtins.float
     """the time until a quota is used up; absent if none is within the period"""
+    seen_mps: _builtins.float
+    """present if `capacity_mps` is only a guess: the most that the exit has taken lately;"""
     def __init__(
         self,
         *,
@@ -1418,14 +1425,20 @@ class ExitForecast(_message.Message):
         capacity_mps: _builtins.float = ...,
         share: _builtins.float = ...,
         runs_out_s: _builtins.float | None = ...,
+        seen_mps: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s", "runs_out_s", b"runs_out_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s", "_seen_mps", b"_seen_mps", "runs_out_s", b"runs_out_s", "seen_mps", b"seen_mps"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s", "capacity_mps", b"capacity_mps", "delivered_mps", b"delivered_mps", "hop", b"hop", "runs_out_s", b"runs_out_s", "share", b"share"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s", "_seen_mps", b"_seen_mps", "capacity_mps", b"capacity_mps", "delivered_mps", b"delivered_mps", "hop", b"hop", "runs_out_s", b"runs_out_s", "seen_mps", b"seen_mps", "share", b"share"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__runs_out_s: _TypeAlias = _typing.Literal["runs_out_s"]  # noqa: Y015
     _WhichOneofArgType__runs_out_s: _TypeAlias = _typing.Literal["_runs_out_s", b"_runs_out_s"]  # noqa: Y015
+    _WhichOneofReturnType__seen_mps: _TypeAlias = _typing.Literal["seen_mps"]  # noqa: Y015
+    _WhichOneofArgType__seen_mps: _TypeAlias = _typing.Literal["_seen_mps", b"_seen_mps"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__runs_out_s) -> _WhichOneofReturnType__runs_out_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seen_mps) -> _WhichOneofReturnType__seen_mps | None: ...
 
 Global___ExitForecast: _TypeAlias = ExitForecast  # noqa: Y015
 
@@ -1794,6 +1807,7 @@ class Link(_message.Message):
     LEARNED_LIMITS_FIELD_NUMBER: _builtins.int
     SHARE_MIN_FIELD_NUMBER: _builtins.int
     LENGTH_FIELD_NUMBER: _builtins.int
+    CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     origin: _builtins.str
     origin_name: _builtins.str
@@ -1817,6 +1831,8 @@ class Link(_message.Message):
     share_min: _builtins.float
     """as in NextHop"""
     length: _builtins.float
+    """as in NextHop"""
+    capacity_proven: _builtins.bool
     """as in NextHop"""
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
@@ -1846,11 +1862,12 @@ class Link(_message.Message):
         learned_limits: _builtins.str = ...,
         share_min: _builtins.float = ...,
         length: _builtins.float = ...,
+        capacity_proven: _builtins.bool = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

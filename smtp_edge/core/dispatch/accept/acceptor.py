@@ -454,8 +454,8 @@ class QueueAcceptor:
             size_bytes_max=max(destination.policy.above_bytes for destination in classes),
         )
         if client.peer_id:  # a peer may have other limits: it keeps the mail
-            return Reply(451, "no exit here takes a message of this size", "4.3.4")
-        return Reply(552, "message is larger than any exit to this destination takes", "5.3.4")
+            return Reply(451, "no host here takes a message of this size", "4.3.4")
+        return Reply(552, "message is larger than any host for this destination takes", "5.3.4")
 
     def _read_submission(self, message: ReceivedMessage) -> Submission:
         """Return the facts about a message's submission on which its route can depend, such as sender and login.

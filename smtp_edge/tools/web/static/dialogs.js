@@ -2,7 +2,7 @@
 
 import { call, get, post, refresh } from "./api.js";
 import { h, render } from "./dom.js";
-import { count, duration, names, number, sentence } from "./format.js";
+import { count, duration, nameRoute, names, number, sentence } from "./format.js";
 import { button, notice, prose, table } from "./widgets.js";
 
 const dialog = document.getElementById("dialog");
@@ -220,15 +220,17 @@ export function showMissing(consequence, missing) {
 function showForecast(classes) {
   const rows = classes.flatMap(forecast => forecast.exits.map(exit => ({ ...exit, route: forecast.class })));
   const stuck = classes.reduce((sum, forecast) => sum + forecast.piles_up_mps, 0);
+  const unproven = [...new Set(classes.flatMap(forecast => forecast.unproven))];
   if (!rows.length) return h("p.dim", "No mail is moving now, so there is no forecast.");
   return [
     table(rows, row => `${row.route} ${row.name}`, [
       ["Provider", row => row.name],
-      ["Route", row => row.route],
+      ["Route", row => nameRoute(row.route)],
       ["Now", row => `${number(row.now_mps)}/s`, "number"],
       ["After", row => `${number(row.then_mps)}/s`, "number"],
     ]),
     stuck > 0 ? notice("bad", `About ${number(stuck)} messages a second would have to wait.`)
+      : unproven.length > 0 ? notice("info", `It is not measured whether ${names(unproven)} can take that much.`)
       : notice("good", "The rest of the cluster can carry the current mail."),
   ];
 }

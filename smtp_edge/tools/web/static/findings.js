@@ -1,7 +1,7 @@
 // Shows the findings of the cluster, the worst first. Each is one line with its cause and effects, which unfolds.
 
 import { h } from "./dom.js";
-import { count, duration, names, secondsUntil, sentence } from "./format.js";
+import { count, duration, nameRoute, names, secondsUntil, sentence } from "./format.js";
 import { badge, detail, link, moment, notice, prose } from "./widgets.js";
 
 export const LEVEL_TONES = { critical: "bad", warning: "warn", unknown: "dim", note: "info" };
@@ -20,7 +20,7 @@ export function showFindings(cluster) {
     !listProblems(cluster).length && !missing.length && notice("good", h("b", "Healthy. "), "Nothing needs attention."),
     shown,
     folded.length > 0 && h("details", h("summary", `${folded.length} more`), h("div.findings", folded)),
-    backlogs.map(({ route, text }) => notice("info", h("b", `Backlog of the route ${route}: `), `${text}.`)));
+    backlogs.map(({ route, text }) => notice("info", h("b", `Backlog of the route ${nameRoute(route)}: `), `${text}.`)));
 }
 
 /** Show the worst cause in one line if it is critical, for the views that do not list the findings. */
@@ -61,7 +61,7 @@ function showGroup(group) {
 
 function describeEffects({ cause, level, routes, waiting }) {
   return [
-    routes.length > 0 && `Mail of the route${routes.length > 1 ? "s" : ""} ${names(routes)} has no way out.`,
+    routes.length > 0 && `Mail of the route${routes.length > 1 ? "s" : ""} ${names(routes.map(nameRoute))} has no way out.`,
     level === "warning" && FAILOVERS.includes(cause) && "Mail takes another way.",
     waiting > 0 && `${count(waiting, "delivery waits", "deliveries wait")}.`,
   ].filter(Boolean).join(" ");

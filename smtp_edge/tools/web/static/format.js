@@ -32,6 +32,10 @@ export function size(bytes) {
   return `${number(bytes / 1024 ** power)} ${["bytes", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
+/** Name the mail of a route for people. Its id ends in ">BYTES" for mail that is too large for some providers. */
+export const nameRoute = id =>
+  (id === "mx:*" ? "direct delivery" : id.replace(/>(\d+)$/, (_, bytes) => ` (over ${size(Number(bytes))})`));
+
 /** Convert Unix seconds or an RFC 3339 text to a Date. */
 export const toDate = at => new Date(typeof at === "number" ? 1000 * at : at);
 

@@ -4,7 +4,7 @@
 
 import { address, go, redraw } from "./api.js";
 import { h } from "./dom.js";
-import { count, duration, latency, names, number, score, sentence } from "./format.js";
+import { count, duration, latency, nameRoute, names, number, score, sentence } from "./format.js";
 import { badge, button, card, detail, empty, facts } from "./widgets.js";
 import "./wires.js";
 
@@ -16,7 +16,6 @@ const DETOURS_MAX = 4;
 const idOf = link => `${link.from} ${link.hop}`;
 const lookOf = link => (link.is_stale ? "stale-link" : link.fault ? `failed ${link.tone}`
   : link.mps ? "flow" : link.is_path ? "next" : "idle");
-const nameRoute = route => (route === "mx:*" ? "direct delivery" : route);
 
 export function showGraph(cluster, graph, query, memory) {
   const chosen = query.route ?? cluster.routes[0];

@@ -15,7 +15,7 @@ def test_each_verdict_says_what_the_hop_would_need() -> None:
 def test_a_held_host_needs_to_take_mail_again_also_while_it_is_due_to_be_tested() -> None:
     engine = build_engine(1)
     refuse(engine, "a")
-    need = f"to take such mail again: refuses mail of class {CLASS} for 1 s: 550 no (about account)"
+    need = f"to take such mail again: refuses mail of route {CLASS} for 1 s: 550 no (about account)"
     for verdict in (CandidateVerdict.REFUSING, CandidateVerdict.CHOSEN):
         (candidate,) = engine.decide(RouteQuery(CLASS), 1.0).candidates
         assert (candidate.verdict, describe_need(candidate).need) == (verdict, need)

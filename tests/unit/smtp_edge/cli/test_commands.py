@@ -39,15 +39,15 @@ def test_routes_shows_every_term_of_every_next_hop(served: Served) -> None:
     for column in ("share", "state", "connects", "reliable", "capacity", "latency", "backlog", "reason"):
         assert column in head
     assert "routing table of relay-a, database 0123456789abcdef" in text
-    assert "class default: 0 waiting\n" in text
+    assert "route default: 0 waiting\n" in text
     assert cells(text, "a")[:3] == ["a", "host", "chosen"]
     assert cells(text, "b")[:3] == ["b", "host", "outranked"]
     assert cells(text, "relay-b")[1] == "peer"
-    assert "? assumed, not measured yet" in text
+    assert "/s" not in text, "no link has been full, so no capacity is known"
 
 
 def test_routes_without_a_class_shows_all_of_them(served: Served) -> None:
-    assert {"class default:", "class partners:"} <= {
+    assert {"route default:", "route partners:"} <= {
         line[: line.find(":") + 1] for line in show(served, "routes").splitlines()
     }
 
@@ -55,26 +55,26 @@ def test_routes_without_a_class_shows_all_of_them(served: Served) -> None:
 def test_routes_of_an_unknown_class_names_the_known_ones(served: Served) -> None:
     result = ask(served, "routes", "nope")
     assert result.exit_code == 1
-    assert result.stderr == "smtpmesh: no class 'nope' here; there are: default, partners\n"
+    assert result.stderr == "smtpmesh: no route 'nope' here; there are: default, partners\n"
 
 
 def test_explain_names_every_candidate_and_why_it_lost(served: Served) -> None:
     text = show(served, "explain", "Reader@Sub.Partner.example")
-    assert "Reader@Sub.Partner.example belongs to class partners (route partners)" in text
+    assert "Reader@Sub.Partner.example takes route partners" in text
     assert "next hop: a, because it is next in turn" in text
     assert cells(text, "a")[2] == "chosen"
     for loser in ("relay-b", "relay-c"):
         row = cells(text, loser)
         assert row[2] not in ("chosen", ""), row
         assert row[-1] not in ("", "-"), row
-    assert "messages/s from here to all exits; limited by " in text
+    assert "the capacity of the route is not measured" in text
     assert "path  relay-a -> a" in text
     assert "host:" not in text
 
 
 def test_explain_names_the_rule_of_direct_delivery(served: Served) -> None:
     text = show(served, "explain", "x@direct.example")
-    assert "x@direct.example belongs to class mx:direct.example (route direct)" in text
+    assert "x@direct.example takes route direct (mx:direct.example)" in text
     assert "mx:direct.example" in text
 
 
@@ -82,7 +82,7 @@ def test_explain_names_the_sink_that_says_who_gets_mail_to_a_list(served: Served
     first = "sink lists is asked first: it may replace talk@lists.test (a list, an alias)"
     text = show(served, "explain", "talk@lists.test")
     assert text.splitlines()[:2] == [first, "if it does not:"]
-    assert "belongs to class" in text.splitlines()[2]
+    assert "takes route" in text.splitlines()[2]
     served.view.table = RouteTable(())
     assert show(served, "explain", "talk@lists.test").splitlines() == [
         first,
@@ -197,7 +197,7 @@ def test_links_shows_every_link_of_every_node(served: Served) -> None:
         ["relay-b", "a", "host", "up"],
         ["relay-b", "b", "host", "up"],
     ]
-    assert rows[0][4:9] == ["100%", "99.0%", "20.0/s", "5", "ms"]
+    assert rows[0][4:9] == ["100%", "99.0%", "-", "5", "ms"]
 
 
 def test_queue_shows_totals_and_what_waits(served: Served) -> None:

@@ -107,10 +107,10 @@ EXAMPLE = Path(__file__).resolve().parents[4] / "deploy" / "node.example.toml"
         # policies
         ("[node]", '[node]\ntags = ["EU"]', "node.tags[0]: 'EU' is not a tag; use up to 32 of a-z 0-9 . _ - and begin with a letter or digit"),
         ("[[route]]", '[[route]]\nrequire_tags = ["eu"]\nforbid_tags = ["eu"]', "route[0].forbid_tags: eu is in require_tags as well"),
-        ("[[route]]", '[[route]]\nrequire_tags = ["eu"]\ntransit = false', "route[0]: no exit of this node meets the policy, and transit = false rules out other nodes: up: require_tags eu: it lacks eu"),
-        ("[[route]]", '[[route]]\ntls_min = "verified"\ntransit = false', "route[0]: no exit of this node meets the policy, and transit = false rules out other nodes: up: tls_min verified: it promises none"),
+        ("[[route]]", '[[route]]\nrequire_tags = ["eu"]\ntransit = false', "route[0]: no host of this node meets the policy, and transit = false rules out other nodes: up: require_tags eu: it lacks eu"),
+        ("[[route]]", '[[route]]\ntls_min = "verified"\ntransit = false', "route[0]: no host of this node meets the policy, and transit = false rules out other nodes: up: tls_min verified: it promises none"),
         ("[[route]]", '[[route]]\ntls_min = "strong"', "route[0].tls_min: must be one of 'none', 'encrypted' or 'verified', not 'strong'"),
-        ('via = ["up"]', 'via = ["mx"]\nforbid_tags = ["us"]\nrequire_tags = ["eu"]\ntransit = false', "route[0]: no exit of this node meets the policy, and transit = false rules out other nodes: mx: require_tags eu: it lacks eu"),
+        ('via = ["up"]', 'via = ["mx"]\nforbid_tags = ["us"]\nrequire_tags = ["eu"]\ntransit = false', "route[0]: no host of this node meets the policy, and transit = false rules out other nodes: mx: require_tags eu: it lacks eu"),
         ("[node]", "[admin]\nadvertise = 'relay'\n[node]", "admin.advertise: 'relay' is not HOST:PORT"),
         # the rest
         ("[node]", "[queue]\nretry_first_s = 10\nretry_max_s = 5\n[node]", "queue.retry_first_s: must not be greater than queue.retry_max_s"),
@@ -145,7 +145,7 @@ def test_metrics_on_loopback_cause_no_warning(node: Path, listen: str) -> None:
 def test_a_policy_that_only_other_relays_can_meet_causes_a_warning(node: Path) -> None:
     asked = GOOD.replace("[[route]]", '[[route]]\nrequire_tags = ["eu"]\nforbid_tags = ["us"]')
     assert warnings(node, asked) == [
-        "mail of route default can leave through other nodes only, because no exit of this node meets the route's "
+        "mail of route default can leave through other nodes only, because no host of this node meets the route's "
         "policy: up: require_tags eu: it lacks eu"
     ]
     tagged = asked.replace("[[smart_host]]", '[[smart_host]]\ntags = ["eu"]')
@@ -170,7 +170,7 @@ def test_direct_delivery_keeps_whatever_floor_the_route_sets(node: Path, transit
 def test_a_listener_size_limit_above_that_of_all_exits_causes_a_warning(node: Path) -> None:
     limited = GOOD.replace("[[smart_host]]", "[[smart_host]]\nsize_bytes_max = 1000000")
     assert warnings(node, limited) == [
-        "listener smtp accepts 997952 bytes at most, because no exit takes larger messages"
+        "listener smtp accepts 997952 bytes at most, because no host takes larger messages"
     ]
     assert warnings(node, limited.replace("[[listener]]", "[[listener]]\nsize_bytes_max = 900000")) == []
 

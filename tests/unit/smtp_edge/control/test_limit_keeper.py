@@ -102,7 +102,7 @@ async def test_a_quota_warns_at_four_fifths_and_outlives_a_restart_with_another_
     assert node.health() == ["host:a has used 8 of its quota of 10/day"]
     await node.keeper.save()
     again = Node(tmp_path, "8/day")
-    assert again.health() == ["host:a has used 8 of its quota of 8/day; its mail uses other exits or waits"]
+    assert again.health() == ["host:a has used 8 of its quota of 8/day; its mail uses other smart hosts or waits"]
     assert pick_hop(again.engine, RouteQuery(CLASS), 1.0) is None
 
 
@@ -153,7 +153,7 @@ def test_the_warning_counts_messages_in_flight_and_names_the_reserve(tmp_path: P
     node.engine.begin(host("a"), CLASS, 1.0)
     assert node.health() == [
         "host:a has used 9 of its quota of 10/day; the rest is kept for high priority, "
-        "and other mail uses other exits or waits"
+        "and other mail uses other smart hosts or waits"
     ]
 
 

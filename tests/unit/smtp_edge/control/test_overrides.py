@@ -216,7 +216,7 @@ async def test_a_pin_has_an_end_within_seven_days(tmp_path: Path, for_s: float) 
 
 async def test_a_pin_that_makes_no_sense_is_refused(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
-    with pytest.raises(OrderError, match="there is no class 'nope' here; there are: default"):
+    with pytest.raises(OrderError, match="there is no route 'nope' here; there are: default"):
         await desk.overrides.pin("nope", A, 60, "root")
     assert desk.overrides.orders == StoredOverrides()
 

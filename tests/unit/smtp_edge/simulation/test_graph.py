@@ -31,7 +31,7 @@ def test_only_a_running_relay_has_a_graph_and_only_of_its_classes() -> None:
         with pytest.raises(MeshError, match="a has no graph, because it is not running"):
             mesh.graph("a")
         mesh.run(1)
-        with pytest.raises(MeshError, match="there is no class 'bulk'; a has default"):
+        with pytest.raises(MeshError, match="there is no route 'bulk'; a has default"):
             mesh.graph("a", "bulk")
         mesh.kill("a")
         with pytest.raises(MeshError, match="not running"):

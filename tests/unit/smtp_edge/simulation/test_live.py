@@ -152,7 +152,7 @@ def test_from_live_summarises_runs_and_writes_the_mesh(monkeypatch: pytest.Monke
     words = ["simulate", "--from-live", "unix:x", "--duration", "5", "--write", str(tmp_path / "mesh.toml")]
     found = CliRunner().invoke(cli, words)
     assert found.exit_code == 0, found.output
-    assert "taken from unix:x: 3 relays, 2 hosts, 1 class, 1 link down, 40.0 messages/s" in found.stderr
+    assert "taken from unix:x: 3 relays, 2 hosts, 1 route, 1 link down, 40.0 messages/s" in found.stderr
     assert "lost      0" in found.stdout
     again = CliRunner().invoke(cli, ["simulate", str(tmp_path / "mesh.toml"), "--duration", "2"])
     assert again.exit_code == 0, again.output

@@ -45,7 +45,7 @@ def mesh() -> Iterator[Mesh]:
         (lambda mesh: mesh.apart("a", "c"), "no relay or host 'c'"),
         (lambda mesh: mesh.apart("a", "a"), "a has no link to itself"),
         (lambda mesh: mesh.route("x", via=["s3"]), "the route x leaves by s3, which are no hosts"),
-        (lambda mesh: mesh.pin("a", "other", "s1"), "no class 'other'; a has default"),
+        (lambda mesh: mesh.pin("a", "other", "s1"), "no route 'other'; a has default"),
         (lambda mesh: mesh.pin("b", "default", "s1"), "s1 is no exit of b"),
         (lambda mesh: mesh.partition(["a"], ["a", "b"]), "a cannot be on both sides"),
         (lambda mesh: mesh.partition(["a"], []), "a group without relays and hosts"),
@@ -94,7 +94,7 @@ def test_declarations_after_the_start_are_refused(mesh: Mesh) -> None:
         lambda: mesh.load("a", 5, until=1),
         lambda: mesh.pin("a", "other", "s1"),
     ):
-        with pytest.raises(MeshError, match=r"runs already|it is 2 s|no class 'other'"):
+        with pytest.raises(MeshError, match=r"runs already|it is 2 s|no route 'other'"):
             ask()
     mesh.close()
     with pytest.raises(MeshError, match="the mesh is closed"):
@@ -284,7 +284,7 @@ def test_a_failure_after_the_end_is_a_mistake() -> None:
 
 @pytest.mark.parametrize(
     ("pinned", "reason"),
-    [("far", "they are apart"), ("foreign", "does not leave by foreign"), ("dead-end", "can reach no exit")],
+    [("far", "they are apart"), ("foreign", "does not leave by foreign"), ("dead-end", "can reach no smart host")],
 )
 def test_a_pin_that_mail_cannot_follow_is_a_mistake(pinned: str, reason: str) -> None:
     with Mesh() as mesh:

@@ -3,7 +3,7 @@
 import { address, get, redraw, refresh } from "../api.js";
 import { QUEUE_ACTIONS, changeQueue } from "../dialogs.js";
 import { h } from "../dom.js";
-import { count, duration, number, secondsUntil, sentence } from "../format.js";
+import { count, duration, nameRoute, number, secondsUntil, sentence } from "../format.js";
 import {
   button, card, choiceField, deliveryBadge, detail, envelope, filters, link, meter, notice, table, tabs, textField,
 } from "../widgets.js";
@@ -32,7 +32,7 @@ function showList({ cluster, query, data, memory }) {
   const isFiltered = Object.keys(filter).length > 0;
   memory.picks ??= new Map();
   const { picks } = memory;
-  const choices = values => [["", "Any"], ...values.map(value => [value, value])];
+  const choices = values => [["", "Any"], ...values.map(value => [value, nameRoute(value)])];
   const totals = `${number(cluster.totals.waiting)} waiting and ${number(cluster.totals.held)} held in the cluster`;
   return [
     filters("queue", "Filter",

@@ -2,7 +2,7 @@
 
 import { address, get } from "../api.js";
 import { h } from "../dom.js";
-import { duration, latency, number, percent, sentence } from "../format.js";
+import { duration, latency, nameRoute, number, percent, sentence } from "../format.js";
 import { badge, card, detail, empty, filters, link, meter, notice, table, tabs, textField, toneOf } from "../widgets.js";
 
 export const title = "Routes";
@@ -44,10 +44,10 @@ function showReliability(hop) {
 function showRoute(node, route) {
   const waiting = link(`${number(route.backlog)} waiting`, "queue", { node, class: route.class_id });
   const pin = route.pinned_to && badge(`pinned to ${route.pinned_to} for ${duration(route.pinned_s)}`, "warn");
-  const capacity = hop => [`${number(hop.capacity_mps)}/s`, detail(!hop.capacity_proven && "assumed")];
+  const capacity = hop => (hop.capacity_proven ? `${number(hop.capacity_mps)}/s` : h("span.dim", "unmeasured"));
   const chosen = route.next_hops.find(hop => hop.verdict === "chosen");
   const lines = [...route.tier_lines, route.outlook].filter(Boolean);
-  return card(`Route ${route.class_id}`, [pin, waiting],
+  return card(`Route ${nameRoute(route.class_id)}`, [pin, waiting],
     lines.length > 0 && h("p.padded", lines.map(line => [`${sentence(line)}.`, h("br")])),
     table(route.next_hops, hop => hop.hop, [
       ["Next hop", hop => [showName(hop), detail(KINDS[hop.hop.split(":")[0]])], "name"],

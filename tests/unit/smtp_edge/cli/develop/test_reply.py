@@ -14,7 +14,7 @@ from smtp_edge.cli import cli
 def test_reply_shows_the_reading_the_phrase_and_the_consequence() -> None:
     result = CliRunner().invoke(cli, ["reply", "454 Daily message quota exceeded", "--at", "dot"])
     assert result.exit_code == 0
-    for words in ("account", '"daily message quota"', "goes to another exit at once", "suspended on all nodes"):
+    for words in ("account", '"daily message quota"', "goes to another smart host at once", "suspended on all nodes"):
         assert words in result.output
 
 

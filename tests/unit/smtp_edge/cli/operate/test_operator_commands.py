@@ -99,7 +99,7 @@ def test_waiting_names_what_could_not_leave(served: Served) -> None:
     assert "2 waiting (1 deferred), 0 in flight, 0 in doubt, 1 held, 1 client still submitting" in result.stdout
     lines = result.stderr.splitlines()
     assert lines[0] == "smtpmesh: relay-a is not drained after 0 s; this is left:"
-    assert lines[1] == "smtpmesh: class default: 2 waiting: no next hop can take it now"
+    assert lines[1] == "smtpmesh: route default: 2 waiting: no next hop can take it now"
     assert "smtpmesh: 1 held" in lines
     assert "smtpmesh: 1 client still submitting" in lines
     (line,) = [line for line in lines if deferred in line]
@@ -199,10 +199,10 @@ def test_a_class_is_pinned_and_the_table_says_so(served: Served) -> None:
         f"relay-a: all mail of default goes to b until {until}\n"
     )
     text = show(served, "routes", "default")
-    assert "class default: 0 waiting (pinned to b for 2.0 h more)" in text
+    assert "route default: 0 waiting (pinned to b for 2.0 h more)" in text
     assert cells(text, "a")[2] == "pinned-elsewhere"
     assert cells(text, "b")[2] == "chosen"
-    assert "has pinned the class to it (pinned to b for 2.0 h more)" in show(served, "explain", "x@y.test")
+    assert "has pinned the route to it (pinned to b for 2.0 h more)" in show(served, "explain", "x@y.test")
     given = "since 2026-03-01T12:00:00.000Z, by sue, for this node"
     assert cells(show(served, "status"), "pinned")[1] == f"default to b until {until}, {given}"
     assert show(served, "unpin", "default") == "relay-a: default is no longer pinned\n"
@@ -224,8 +224,8 @@ def test_a_domain_of_direct_delivery_may_be_pinned(served: Served) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
-        (["pin", "nope", "a"], 1, "there is no class 'nope' here; there are: default, partners"),
-        (["pin", "partners", "b"], 1, ": b is no exit of the class partners here; there are: a"),
+        (["pin", "nope", "a"], 1, "there is no route 'nope' here; there are: default, partners"),
+        (["pin", "partners", "b"], 1, ": b is no smart host of the route partners here; there are: a"),
         (["pin", "default", "zz"], 1, "no node or smart host 'zz'; there are the nodes relay-a, relay-b, relay-c"),
         (["pin", "default", "peer:zz"], 1, "no node 'zz'; there are: relay-a, relay-b, relay-c"),
         (["pin", "default", "relay-a"], 1, "there is no link to relay-a here"),

@@ -138,7 +138,7 @@ def test_deferred_mail_without_a_way_out_stays_critical(well: Served) -> None:
     code, line = check(well)
     assert code == 2
     assert "b is down: connect-failed (no way out for default; 1 waiting) | " in line
-    assert "class default: 1 waiting" in show(well, "routes")
+    assert "route default: 1 waiting" in show(well, "routes")
     assert cells(show(well, "nodes"), "relay-a")[9] == "1"
 
 

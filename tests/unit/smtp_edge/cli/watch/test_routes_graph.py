@@ -37,6 +37,6 @@ def test_the_manual_names_every_attribute(served: Served) -> None:
 
 
 def test_an_unknown_class_or_format_is_an_error_that_names_the_known_ones(served: Served) -> None:
-    assert "no class 'nope' here; there are: default" in ask(served, "routes", "nope", "--graph", "dot").output
+    assert "no route 'nope' here; there are: default" in ask(served, "routes", "nope", "--graph", "dot").output
     with AdminClient(served.address, None) as client, pytest.raises(CallError, match="there are: dot, graphml, json"):
         client.GetGraph(pb.GetGraphRequest(format="png"))

@@ -16,18 +16,30 @@ def test_now_and_then_stand_side_by_side(served: Served) -> None:
     text = show(served, "what-if", "--down", "a", "--load", "8/s", "--at", "relay-a", "--class", "default")
     assert "messages per second, as relay-a sees the cluster (database 01234567)" in text
     assert cells(text, "offered") == ["offered", "8.0", "8.0"]
-    assert cells(text, "delivered") == ["delivered", "8.0", "8.0"]
+    assert cells(text, "delivered") == ["delivered", "up to 8.0", "up to 8.0"]
     assert cells(text, "a")[2] == "down"
-    assert cells(text, "b")[1].startswith("4.0 (50%) of ")
-    assert cells(text, "b")[2].startswith("8.0 (100%) of ")
+    assert cells(text, "b")[1].startswith("4.0 (50%), capacity not measured")
+    assert cells(text, "b")[2].startswith("8.0 (100%), capacity not measured")
 
 
 def test_mail_without_an_exit_is_shown_as_waiting_and_stranded_nodes_are_named(served: Served) -> None:
     words = ["--down", "a", "--down", "host:b", "--down", "relay-b", "--at", "relay-a", "--load", "8"]
     text = show(served, "what-if", *words, "--class", "default")
-    assert cells(text, "delivered") == ["delivered", "8.0", "0.0"]
-    assert cells(text, "left waiting") == ["left waiting", "nothing", "8.0"]
-    assert "no exit left: mail of relay-a waits" in text
+    assert cells(text, "delivered") == ["delivered", "up to 8.0", "0.0"]
+    assert cells(text, "left waiting") == ["left waiting", "not known", "8.0"]
+    assert "no smart host left: mail of relay-a waits" in text
+
+
+def test_no_backlog_is_predicted_for_hosts_that_were_never_full(served: Served) -> None:
+    text = show(served, "what-if", "--down", "a", "--load", "5000", "--at", "relay-a", "--class", "default")
+    assert cells(text, "left waiting") == ["left waiting", "not known", "not known"]
+    assert cells(text, "limit") == ["limit", "not measured", "not measured"]
+
+
+def test_without_mail_and_measurements_only_shares_are_shown(served: Served) -> None:
+    text = show(served, "what-if", "--down", "a", "--at", "relay-a", "--class", "default")
+    assert cells(text, "b") == ["b", "50%", "100%"]
+    assert "offered" not in text
 
 
 def test_json_has_every_class_and_figure(served: Served) -> None:
@@ -53,7 +65,7 @@ def test_without_a_load_it_is_about_what_clients_submit_now(served: Served, monk
     monkeypatch.setattr(served.view, "snapshot", lambda: replace(quiet, nodes=tuple(nodes)))
     text = show(served, *words)
     assert cells(text, "offered") == ["offered", "5.0", "5.0"], "the clients of relay-b turn to the others"
-    assert "The offered load is what clients submit now.\nCapacities are those measured" in text
+    assert "The offered load is what clients submit now.\nA capacity is measured" in text
     assert cells(show(served, *words, "--at", "relay-a"), "offered") == ["offered", "5.0", "5.0"]
 
 
@@ -63,7 +75,7 @@ def test_without_a_load_it_is_about_what_clients_submit_now(served: Served, monk
         (["--down", "nobody"], 1, "no node or smart host 'nobody'; there are the nodes relay-a, relay-b"),
         (["--at", "nobody"], 1, "no node 'nobody'; there are: relay-a, relay-b"),
         (["--slow", "nobody=1"], 1, "no smart host 'nobody'; there are: a, b"),
-        (["--class", "nothing"], 1, "there is no class 'nothing'; there are: default, partners"),
+        (["--class", "nothing"], 1, "there is no route 'nothing'; there are: default, partners"),
         (["--slow", "a"], 2, "'a' is not HOST=FACTOR; write s1=0.5"),
         (["--slow", "a=-1"], 2, "'a=-1' is not HOST=FACTOR"),
         (["--load", "many"], 2, "'many' is not a rate; write messages per second, such as 400/s"),

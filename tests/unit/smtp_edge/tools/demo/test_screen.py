@@ -41,9 +41,8 @@ def test_a_routing_table_in_plain_text() -> None:
         "    routing table of node A (smtpmesh routes): 3 waiting",
         "    next hop  kind  verdict    state  share  capacity  latency  in use",
         "    c         host  chosen     up     100%   80.0/s    52 ms    5/8",
-        "    a         host  edge-down  down   -      20.0/s?   -        0/4",
+        "    a         host  edge-down  down   -      -         -        0/4",
         "    edge-down: is down, or refuses sessions",
-        "    ? assumed, not measured yet",
         "    a capacity is what one node gets from a next hop; the other nodes have links of their own",
     ]
 

@@ -260,7 +260,7 @@ async def test_mail_that_is_too_large_for_its_exits_is_refused_at_rcpt(tmp_path:
         assert bench.acceptor.check_recipient(client, ann, 100_000 - TRACE_ROOM_BYTES) is None
         assert bench.acceptor.check_recipient(client, Recipient("ann@large.test"), 10**9) is None
         reply = bench.acceptor.check_recipient(client, ann, 100_001 - TRACE_ROOM_BYTES)
-        assert str(reply) == "552 5.3.4 message is larger than any exit to this destination takes"
+        assert str(reply) == "552 5.3.4 message is larger than any host for this destination takes"
         assert bench.acceptor.check_recipient(peer, ann, 100_000) is None
         assert str(bench.acceptor.check_recipient(peer, ann, 100_001)).startswith("451 4.3.4")
 

@@ -62,7 +62,7 @@ def test_the_relay_at_which_mail_waits_for_an_able_exit_says_so_until_the_mail_h
         build(mesh, {"a": ["plain"], "b": ["able"]})
         mesh.kill("able")
         mesh.run(25)  # a message that b took before it knew of the fault waits there until its first retry
-        expected = f"{len(mesh.ledger.accepted)} cannot reach an exit that takes them, such as "
+        expected = f"{len(mesh.ledger.accepted)} cannot reach a host that takes them, such as "
         for _ in range(20):
             assert [text[: len(expected)] for text in critical_problems(mesh, "a")] == [expected]
             mesh.run(2)
