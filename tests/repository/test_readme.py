@@ -23,7 +23,7 @@ from tests.support.processes.scene import wait_until
 
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
-FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST = BLOCKS
+FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
 """The blocks of the README. A further one needs a name here, and a test."""
 SMTP_PORT = "2525"
 PORTS = (SMTP_PORT, "8025", "8026", "8027")
@@ -47,7 +47,7 @@ def list_commands(block: str) -> list[str]:
     return [line.split("  #")[0].strip() for line in block.splitlines()]
 
 
-def run(command: str, desk: Path, *, timeout_s: float = 180) -> subprocess.CompletedProcess[str]:
+def run(command: str, desk: Path, *, timeout_s: float = 360) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         shlex.split(command), cwd=desk, capture_output=True, text=True, timeout=timeout_s, check=False
     )
@@ -91,10 +91,10 @@ def test_the_readme_names_the_two_commands_first() -> None:
 
 
 @pytest.mark.slow
-def test_the_cluster_sends_a_message_and_shows_its_routing_table_by_command_and_by_grpc(desk: Path) -> None:
+def test_the_cluster_sends_a_message_shows_its_routing_table_and_obeys_the_routing_sink(desk: Path) -> None:
     ports = {port: str(find_port(set())) for port in PORTS} | {SMTP_PORT: str(find_smtp_port())}
     cluster = re.sub("|".join(PORTS), lambda found: ports[found[0]], CLUSTER)
-    script = f"{SET_UP}{cluster}echo PAUSED\nread -r\n{CALL}wait\n"
+    script = f"{SET_UP}{cluster}echo PAUSED\nread -r\n{CALL}{BINDING}wait\n"
     output = desk / "output"
     with open_shell(script, desk) as shell:
         wait_until(
@@ -108,11 +108,14 @@ def test_the_cluster_sends_a_message_and_shows_its_routing_table_by_command_and_
         )
         assert "Save this as `routes.py`" in README
         (folder / "routes.py").write_text(CLIENT)
+        assert "Save this routing sink as `mx1/alarms.py`" in README
+        (folder / "mx1" / "alarms.py").write_text(SINK)
         shell.communicate(b"\n", timeout=WAIT_S)
     assert shell.returncode == 0, output.read_text()
     printed = output.read_text().partition("PAUSED\n")[2].splitlines()
     assert printed[:3] == ["second chosen up", "spare outranked up", "mx2 no-gain up"]
     assert printed[3].startswith("main ")
+    assert any("relayed to smart host spare" in line for line in printed), printed
 
 
 @pytest.mark.slow
