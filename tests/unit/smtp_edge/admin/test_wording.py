@@ -38,7 +38,7 @@ def test_routing_terms_become_plain_words_and_other_text_stays(text: str, shown:
 def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> None:
     rules = {*Rule, *Obstacle}
     assert rules - RULES.keys() == {  # these are plain words already
-        *(Rule.STAYS, Rule.TO_FALLBACK, Rule.TO_PARTNER),
+        *(Rule.TO_FALLBACK, Rule.TO_PARTNER),
         *(Obstacle.OVER_RATE, Obstacle.OVER_QUOTA, Obstacle.TOO_MANY_HOPS, Obstacle.SET_ASIDE),
         *(Obstacle.ROUTE_POLICY, Obstacle.CARRIED_POLICY, Obstacle.SUSPENDED, Obstacle.OBJECTING_EXIT_DOWN),
         *(Obstacle.LOOKING_UP, Obstacle.SITE_BUSY, Obstacle.SITE_THROTTLED, Obstacle.SITE_EXHAUSTED),
