@@ -17,6 +17,7 @@ mail after one, the next pause begins with it. The nodes need no agreement on th
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -30,6 +31,13 @@ class QuietTime(NamedTuple):
 
     after_s: float
     length_s: float
+
+
+class Accepted(NamedTuple):
+    """A message that the host has accepted, and how much of its rate that has used."""
+
+    at: float
+    cost: int
 
 
 MICRO = 10**6
@@ -67,6 +75,8 @@ MEASURE_S = 1.5
 """A rate is measured over at least this time. In a shorter one, chance decides which replies are counted."""
 MEASURE_MESSAGES = 4
 """A low rate is measured again over at least the time of this many messages, for the same reason."""
+PERIOD_MAX_S = 60.0
+"""The longest period of a rate. A host that closes may have counted all mail of this time."""
 FAR_BELOW = 0.75
 """If the host accepts less than this share of the learned rate twice in a row, the rate falls to what it accepted.
 
@@ -145,6 +155,10 @@ class LearnedRate:
         """When the measurement began."""
         self._taken = 0
         """The messages that were accepted since `_measured_at`."""
+        self._last_period: deque[Accepted] = deque()
+        """What the host has accepted in the last `PERIOD_MAX_S`, or in that time before the current pause."""
+        self._account_count = 0
+        """What it has accepted from all nodes in such a time, until this node has measured a closed host itself."""
         self._disturbed_until = -math.inf
         """A measurement does not count if most of it lies before this time."""
         self._was_far_below = False
@@ -280,6 +294,8 @@ class LearnedRate:
             self._lockout_s = self._quiet_s if self._quiet_s < LONG_PAUSE_S else 0.0
             # A test after a long gap may have needed a new session, so that the host has counted it late.
             self.next_at = (now if was_closed else self._began_at) + cost / self.rate
+        if self._resume_seen_at > -math.inf:  # most hosts never throttle
+            self._remember(Accepted(now, cost))
 
     def grow(self, now: float) -> None:
         """Raise the learned rate with the time since the host last throttled, to find out whether it allows more.
@@ -313,15 +329,17 @@ class LearnedRate:
         self._measuring = False
         self._resumed_at = -math.inf
 
-    def measure_again(self, after: float) -> None:
+    def measure_again(self, after: float, account_count: int) -> None:
         """Drop the learned rate, because other nodes were sharing the host's limit while it was measured.
 
         They stop sending by the time `after`, and earlier measurements are ignored. This is done only once.
+        `account_count` is what the host has taken from all nodes in about a minute.
         """
         if self._disturbed_until == -math.inf:
             self.rate = math.inf
             self.settled = 0.0
             self._disturbed_until = after
+            self._account_count = account_count
 
     def merge_reports(self, others: Sequence[LimitUse], now: float, *, is_of_account: bool = False) -> None:
         """Move this node's learned rate to the mean of all nodes that have a backlog for the host.
@@ -395,6 +413,9 @@ class LearnedRate:
         fault.
         """
         self.settled = max(1 / LONG_PAUSE_S, self._taken / span_s)
+        if self._was_closed:
+            self.settled = max(self.settled, self._estimate_rate_before_pause())
+            self._account_count = 0
         rate_before_growth = self.rate / 2**self._doublings
         far_below = self.settled < FAR_BELOW * rate_before_growth
         if self.rate == math.inf or (far_below and self._was_far_below):
@@ -402,6 +423,20 @@ class LearnedRate:
             self._doubling_s = min(DOUBLING_SPANS * span_s, DOUBLING_FIRST_MAX_S)
             far_below = False
         self._was_far_below = far_below
+
+    def _remember(self, accepted: Accepted) -> None:
+        self._last_period.append(accepted)
+        while self._last_period[0].at <= accepted.at - PERIOD_MAX_S:
+            self._last_period.popleft()
+
+    def _estimate_rate_before_pause(self) -> float:
+        """Return the rate at which a closed host has accepted mail in the period before it closed.
+
+        A host that counts by the minute takes a burst, and then nothing. A measurement that has begun at a short pause
+        within the burst sees only the rest of the minute, and is far too low.
+        """
+        own_count = sum(accepted.cost for accepted in self._last_period)
+        return max(own_count, self._account_count / self._relays) / max(PERIOD_MAX_S, self._refusing_s)
 
     def _compute_trial_gap_s(self) -> float:
         """Return the time between two messages that test whether a throttling host takes mail again.

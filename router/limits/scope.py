@@ -34,6 +34,8 @@ class RateScope:
         self._accepted_at = list(accepted_at)
         self.is_account = False
         """Whether the limit was found to be the account's."""
+        self.account_count = 0
+        """The most messages of all nodes together, in the longest span, after which the host has refused them."""
         self._fewest: tuple[int, ...] = ()
         """For each span, the fewest messages after which the host has refused this node; empty before a refusal."""
         self._most = (0,) * SPANS
@@ -87,10 +89,13 @@ class RateScope:
             self._most = counts
             self._kept_until = math.inf
             self.is_account = False
+            self.account_count = 0
         if self.is_account or not self._fewest:
             return False
         addresses = [[use for use in workers if _is_complete(use)] for workers in machines]
         addresses[0] += self.advertise()
+        together = sum(use.refused_after[-1] for workers in addresses for use in workers)
+        self.account_count = max(self.account_count, together)
         self.is_account = all(_rules_out_period(addresses, span) for span in range(SPANS))
         return self.is_account
 

@@ -121,10 +121,10 @@ def test_a_throttled_link_is_full_until_its_limit_is_found_to_be_the_accounts() 
     assert not link.is_full(now=2.0)
 
 
-def learn(taken: int, *, disturbed_until: float = 0.0) -> LearnedRate:
+def learn(taken: int, *, disturbed_until: float = 0.0, account_count: int = 0) -> LearnedRate:
     """Return a rate after pauses that end in the seconds 1, 3 and 5, each followed by `taken` accepted messages."""
     rate = LearnedRate()
-    rate.measure_again(disturbed_until)
+    rate.measure_again(disturbed_until, account_count)
     for second in (1, 3, 5):
         rate.refuse(began=second - 0.1, now=second - 0.1, sender="", long=False)
         for _ in range(taken):
@@ -134,6 +134,22 @@ def learn(taken: int, *, disturbed_until: float = 0.0) -> LearnedRate:
 
 def test_no_rate_is_measured_while_the_other_nodes_finish_their_mail() -> None:
     assert [learn(taken=20, disturbed_until=until).rate for until in (3.0, 4.5)] == [10.25, math.inf]
+
+
+@pytest.mark.parametrize(("account_count", "in_a_minute"), [(0, 12), (30, 30)])
+def test_a_closed_minute_is_measured_with_the_burst_before_it(account_count: int, in_a_minute: int) -> None:
+    rate = learn(taken=4, disturbed_until=6, account_count=account_count)
+    for second in (5.5, 55):
+        rate.refuse(began=second, now=second, sender="", long=False)
+    rate.accept(began=61, now=61, sender="")
+    assert 60 * rate.settled == pytest.approx(in_a_minute)
+
+
+def test_the_count_of_an_account_outlasts_the_reports_of_the_other_nodes() -> None:
+    scope = refused_after(count=10, within_s=9)
+    scope.judge([[], refused_after(count=20, within_s=9).advertise()], NOW)
+    scope.judge([[], [NOTHING_SENT]], NOW + 1)
+    assert scope.account_count == 30
 
 
 def test_a_refused_test_shows_that_the_host_does_more_than_space_messages() -> None:
