@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
 from collections.abc import Callable
 from typing import NamedTuple
 
-from router.limits.limit import parse_limit
-from tests.laws.playing import Run, find_connections_max, list_limits
-from tests.laws.setups import HIDDEN_RATES, Habit, Message, Provider, Trouble
+from tests.laws import rates
+from tests.laws.playing import Run
+from tests.laws.setups import Habit, Message, Provider, Trouble
 
 UNEXPLAINED_MOVED_MAX = 100
 LOGIN_PAUSE_S = 60
-FULL_SHARE = 0.7
-"""A provider is at its limit while it gets this share of its rate."""
-CAUGHT_S = 120
-"""For this long, a message that is caught after its dot keeps its connection, even if other mail needs that."""
-NEARBY_S = 5
-"""The rate at a moment is measured from this long before it until this long after it."""
+TURN_S = 30
+"""At a used-up rate, the mail of a light sender may take this much longer (`docs/priorities.md`)."""
 
 
 class Late(NamedTuple):
@@ -33,6 +28,15 @@ class Late(NamedTuple):
     @property
     def name(self) -> str:
         return self.run.names[self.message]
+
+    @property
+    def waited_s(self) -> float:
+        """Its delay, or its age at the end of the run."""
+        return min(self.run.delay_s(self.message), self.run.mesh.now - self.message.at)
+
+    @property
+    def excess_s(self) -> float:
+        return self.waited_s - self.allowed_s
 
     @property
     def providers(self) -> list[Provider]:
@@ -86,19 +90,31 @@ def meets_next_outage(late: Late) -> bool:
     """Return True if a fault has begun just after the message arrived in the base run, and has left it no provider."""
     arrived_at = late.message.at + late.base_s
     return any(
-        arrived_at <= fault.since <= late.message.at + late.allowed_s and not _list_working(late, fault.since)
+        not rates.list_working(late.run.setup, late.message.stream, fault.since)
         for fault in late.run.setup.faults
+        if arrived_at <= fault.since <= late.message.at + late.allowed_s
     )
 
 
-def waits_at_limit(late: Late) -> bool:
-    return _is_explained_by_limits(late, lambda working: working)
+def is_in_backlog(late: Late) -> bool:
+    """Return True if a message has spent most of its wait at used-up rates, of which its sender asks for too much."""
+    setup = late.run.setup
+    heavy_s = sum(not rates.is_light(setup, late.message, at) for at in _list_seconds(late, rates.is_used_up))
+    return heavy_s > 0 and heavy_s >= min(late.excess_s, late.waited_s / 2)
 
 
-def waits_beside_backup(late: Late) -> bool:
-    return _is_explained_by_limits(late, lambda working: [item for item in working if item.tier != "backup"] or working)
+def meets_closed_host(late: Late) -> bool:
+    closed_s = len(_list_seconds(late, rates.is_closed))
+    return closed_s > 0 and closed_s >= late.excess_s
 
 
+def awaits_turn(late: Late) -> bool:
+    closed_s = len(_list_seconds(late, rates.is_closed))
+    used_up_s = len(_list_seconds(late, rates.is_used_up))
+    return used_up_s > 0 and min(used_up_s, closed_s + TURN_S) >= late.excess_s
+
+
+IN_BACKLOG = "in a backlog at a used-up rate: its throughput is compared instead"
 EXCUSES: dict[str, Callable[[Late], bool]] = {
     "caught after its dot: sending it again could double it": is_caught,
     "on a dead node's disk: no other node has it": is_on_dead_disk,
@@ -107,51 +123,22 @@ EXCUSES: dict[str, Callable[[Late], bool]] = {
     "in the pause after a refused login: more logins could lock the account": awaits_login,
     "for a table's host at another node: a table names the hosts of its own node": lacks_named_host,
     "pushed into an outage by a short delay": meets_next_outage,
-    "in a backlog at a limit, or at a learned rate": waits_at_limit,
-    "in such a backlog beside a backup: a backup takes no overflow": waits_beside_backup,
+    IN_BACKLOG: is_in_backlog,
+    "at a closed host: its hidden minute is used up, or caught mail has its connections": meets_closed_host,
+    "of a light sender at a used-up rate: its turn may take 30 s": awaits_turn,
 }
 """The exceptions with their reasons. The first one that applies to a message is counted."""
-OF_LIMITS = (waits_at_limit, waits_beside_backup)
+OF_LIMITS = (is_in_backlog, meets_closed_host, awaits_turn)
 
 
-def _is_explained_by_limits(late: Late, select: Callable[[list[Provider]], list[Provider]]) -> bool:
-    """Return True if a message is timely without the seconds in which the selected providers were all at a limit."""
-    began = late.message.at
-    delay_s = late.run.delay_s(late.message)
+def _list_seconds(late: Late, holds: Callable[[Run, Provider, float], bool]) -> list[float]:
+    """Return the seconds of a message's wait in which something holds for all providers for which it waits."""
     if late.name in late.run.mesh.ledger.bounced:
-        return False
-    waited_s = min(delay_s, late.run.mesh.now - began)
-    full_s = 0
-    for second in range(math.ceil(waited_s)):
-        providers = select(_list_working(late, began + second))
-        full_s += bool(providers) and all(_is_at_limit(late.run, provider, began + second) for provider in providers)
-    return full_s > 0 and waited_s - full_s <= late.allowed_s
-
-
-def _list_working(late: Late, at: float) -> list[Provider]:
-    """Return the providers that would take a message at some time."""
-    faults = [fault for fault in late.run.setup.faults if fault.since <= at < fault.until and not fault.node]
-    broken = {fault.provider for fault in faults if fault.trouble is not Trouble.SLOW}
-    return [item for item in late.providers if item.name not in broken and not item.refuses(late.message.stream)]
-
-
-def _is_at_limit(run: Run, provider: Provider, at: float) -> bool:
-    """Return True if a provider gets about its rate at some time, or gets mail at a rate that was learned.
-
-    It is also at a limit while caught messages have all the connections that it allows.
-    """
-    dead = [fault for fault in run.setup.faults if fault.provider == provider.name and fault.stays_dead]
-    caught = [
-        host == provider.name and since <= at < since + CAUGHT_S for host, since in run.mesh.ledger.caught.values()
-    ]
-    if dead and sum(caught) >= (find_connections_max(provider) or math.inf):
-        return True
-    times = run.mesh.ledger.by_host.get(provider.name, [])
-    count = bisect_left(times, at + NEARBY_S) - bisect_left(times, at - NEARBY_S)
-    if HIDDEN_RATES.keys() & set(provider.habits) and run.mesh.throttled(provider.name):
-        return count > 0
-    recipients = max(stream.recipients for stream in run.setup.streams)
-    rates = [limit for limit in map(parse_limit, list_limits(provider)) if not limit.is_quota]
-    return any(
-        count * rate.cost(recipients) >= FULL_SHARE * 2 * NEARBY_S * rate.count / rate.period_s for rate in rates
-    )
+        return []
+    seconds = []
+    for second in range(math.ceil(late.waited_s)):
+        at = late.message.at + second
+        providers = rates.list_awaited(late.run.setup, late.message.stream, at)
+        if providers and all(holds(late.run, provider, at) for provider in providers):
+            seconds.append(at)
+    return seconds

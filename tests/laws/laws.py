@@ -8,6 +8,10 @@
                5 s, which is about what chance does to one message at a provider with a slow step.
     waiting    Mail that has waited for a host leaves within 45 s after that host accepts comparable mail anywhere.
 
+While a rate is used up, the order within a backlog does not matter. The laws then compare its throughput, and the delay
+of light senders. In return, every backlog must use most of the rate (`rates.py`). A difference between two runs counts
+only beyond that between two seeds of the base.
+
 The laws know nothing of the router. `excuses.py` has their exceptions.
 """
 
@@ -18,14 +22,19 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
+from tests.laws import rates
 from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
-from tests.laws.excuses import EXCUSES, OF_LIMITS, Late
+from tests.laws.excuses import EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late
 from tests.laws.playing import DRAIN_MAX_S, Run, play
-from tests.laws.setups import Trouble
+from tests.laws.setups import Message, Trouble
 
 EXAMPLES_MAX = 3
+TWIN_SEEDS = 10**6
+"""This is added to a seed for the second run of the base."""
+BY_CHANCE = "within the difference between two seeds of the base"
 
 
 class Law(NamedTuple):
@@ -59,6 +68,15 @@ class Verdict:
     """What has broken the law, with the set-up, or an empty string if the law holds."""
 
 
+class Comparison(NamedTuple):
+    """How the mail of one run has fared in another."""
+
+    excused: Counter[str]
+    unexcused: list[Late]
+    lag_s: float
+    """How much longer the backlogs at used-up rates have needed for as many turns."""
+
+
 def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) -> Verdict:
     """Draw a pair for a law, and judge it. An exception in a node breaks the law too."""
     law = LAWS[name]
@@ -72,27 +90,36 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
 def judge(law: Law, pair: Pair, seed: int) -> Verdict:
     """Play both set-ups of a pair, and compare the delays of the mail that arrives in the base."""
     since = find_end_of_faults(pair.changed) + OVER_AFTER_S if law.is_after_faults else 0
-    base = play(pair.base, seed, lambda message: message.at >= since)
-    delays_s = {message: base.delay_s(message) for message in base.names if message.at >= since}
-    delays_s = {message: delay_s for message, delay_s in delays_s.items() if delay_s < math.inf}
-    changed = play(pair.changed, seed, delays_s.__contains__, 2 * DRAIN_MAX_S)
-    usual_s = _compute_percentile(list(delays_s.values()), law.percent) if law.percent and delays_s else None
+    play_base = partial(play, pair.base, seed, prepare=rates.watch_turns)
+    base = play_base(lambda message: message.at >= since)
+    judged = {message for message in base.names if message.at >= since and base.delay_s(message) < math.inf}
+    changed = play(pair.changed, seed, judged.__contains__, 2 * DRAIN_MAX_S, prepare=rates.watch_turns)
+    found = compare(law, base, changed, judged)
+    if _list_faults(law, found, len(judged)):
+        twin = play_base(judged.__contains__, 2 * DRAIN_MAX_S, mesh_seed=seed + TWIN_SEEDS)
+        found = _subtract_chance(found, compare(law._replace(slack_s=0), base, twin, judged))
+    faults = [*_list_faults(law, found, len(judged)), *rates.list_unused_rates(base), *rates.list_unused_rates(changed)]
+    return Verdict(len(judged), found.excused, _describe_breach(faults, pair, found.unexcused))
+
+
+def compare(law: Law, base: Run, other: Run, judged: set[Message]) -> Comparison:
+    """Find the `judged` messages that are later in another run than a law allows, and the exceptions for them."""
+    usual_s = _compute_percentile(list(map(base.delay_s, judged)), law.percent) if law.percent and judged else None
     excused: Counter[str] = Counter()
     unexcused = []
-    for message in filter(delays_s.__contains__, changed.names):
-        base_s = delays_s[message]
-        late = Late(message, changed, base_s, (base_s if usual_s is None else usual_s) + law.slack_s)
-        if changed.delay_s(message) <= late.allowed_s:
+    backlog = []
+    for message in filter(judged.__contains__, other.names):
+        base_s = base.delay_s(message)
+        late = Late(message, other, base_s, (base_s if usual_s is None else usual_s) + law.slack_s)
+        if other.delay_s(message) <= late.allowed_s:
             continue
         if excuse := next((text for text, applies in EXCUSES.items() if applies(late)), None):
             excused[excuse] += 1
         else:
             unexcused.append(late)
-    tolerated = len(delays_s) * (100 - (law.percent or 100)) / 100
-    is_missing = any(changed.delay_s(late.message) == math.inf for late in unexcused)
-    is_broken = is_missing or len(unexcused) > tolerated
-    breach = _describe_breach(pair, changed, unexcused, len(delays_s)) if is_broken else ""
-    return Verdict(len(delays_s), excused, breach)
+        if excuse == IN_BACKLOG:
+            backlog.append(late)
+    return Comparison(excused, unexcused, _measure_lag_s(base, other, backlog))
 
 
 def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
@@ -104,7 +131,7 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
     if not pair.changed.faults:
         return Verdict(0, Counter(), "")
     fault = pair.changed.faults[0]
-    run = play(pair.changed, seed, lambda message: message.stream.name != "news")
+    run = play(pair.changed, seed, lambda message: message.stream.name != "news", prepare=rates.watch_turns)
     arrivals = {message: message.at + run.delay_s(message) for message in run.names if message.stream.name != "news"}
     waiting = [message for message, at in arrivals.items() if message.at < fault.until <= at]
     excuses = {text: applies for text, applies in EXCUSES.items() if applies not in OF_LIMITS}
@@ -121,18 +148,56 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
             excused[excuse] += 1
         else:
             unexcused.append(late)
-    return Verdict(len(waiting), excused, _describe_breach(pair, run, unexcused, len(waiting)) if unexcused else "")
+    faults = [*_list_faults(law, Comparison(excused, unexcused, 0), len(waiting)), *rates.list_unused_rates(run)]
+    return Verdict(len(waiting), excused, _describe_breach(faults, pair, unexcused))
+
+
+def _measure_lag_s(base: Run, other: Run, backlog: Sequence[Late]) -> float:
+    """Return how much later the providers of a backlog have given as many turns as they delivered in the base."""
+    names = {provider.name for late in backlog for provider in late.providers}
+    delivered = [at for name in names for at in base.mesh.ledger.by_host.get(name, ())]
+    if not delivered:
+        return 0.0
+    turns = sorted(at for name in names for at, _ in other.turns.get(name, ()))
+    reached_at = turns[len(delivered) - 1] if len(turns) >= len(delivered) else other.mesh.now
+    # A base that has left mail behind has needed its whole time, even if its last turns came in a burst.
+    is_finished = all(base.has_ended(message) for message in base.names if message.stream == backlog[0].message.stream)
+    return reached_at - (max(delivered) if is_finished else base.mesh.now)
+
+
+def _subtract_chance(found: Comparison, chance: Comparison) -> Comparison:
+    """Return what is left of a comparison beyond `chance`, which compares the base with another seed of itself."""
+    arrived = [late for late in chance.unexcused if late.run.delay_s(late.message) < math.inf]
+    chance_s = max((late.excess_s for late in arrived), default=0.0)
+    unexcused = [late for late in found.unexcused if late.run.delay_s(late.message) > late.allowed_s + chance_s]
+    excused = found.excused + Counter({BY_CHANCE: len(found.unexcused) - len(unexcused)})
+    return Comparison(excused, unexcused, found.lag_s - abs(chance.lag_s))
+
+
+def _list_faults(law: Law, found: Comparison, judged: int) -> list[str]:
+    """Return a line for each way in which a comparison of so many messages breaks a law."""
+    faults = []
+    tolerated = judged * (100 - (law.percent or 100)) / 100
+    is_missing = any(late.run.delay_s(late.message) == math.inf for late in found.unexcused)
+    if is_missing or len(found.unexcused) > tolerated:
+        faults.append(f"{len(found.unexcused)} of {judged} messages are too late")
+    if found.lag_s > law.slack_s + TURN_S:
+        faults.append(f"a backlog needs {found.lag_s:.0f} s longer")
+    return faults
 
 
 def _compute_percentile(values: Sequence[float], percent: float) -> float:
     return sorted(values)[math.ceil(percent / 100 * len(values)) - 1]
 
 
-def _describe_breach(pair: Pair, changed: Run, unexcused: Sequence[Late], judged: int) -> str:
-    lines = [f"{len(unexcused)} of {judged} messages are too late", *pair.describe()]
-    for late in sorted(unexcused, key=lambda late: late.base_s - changed.delay_s(late.message))[:EXAMPLES_MAX]:
-        delay_s = changed.delay_s(late.message)
-        fate = "bounces" if late.name in changed.mesh.ledger.bounced else "does not arrive"
+def _describe_breach(faults: Sequence[str], pair: Pair, unexcused: Sequence[Late]) -> str:
+    """Describe the faults of a pair with its set-up and some examples. Without faults, return an empty string."""
+    if not faults:
+        return ""
+    lines = [*faults, *pair.describe()]
+    for late in sorted(unexcused, key=lambda late: late.base_s - late.run.delay_s(late.message))[:EXAMPLES_MAX]:
+        delay_s = late.run.delay_s(late.message)
+        fate = "bounces" if late.name in late.run.mesh.ledger.bounced else "does not arrive"
         fate = fate if delay_s == math.inf else f"takes {delay_s:.1f} s"
         mail = f"{late.message.stream.name}, at {late.message.at:.1f} s"
         lines.append(f"  {late.name} ({mail}) {fate}; it took {late.base_s:.1f} s")

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.slow
 SEEDS = {
     "provider": (2, 3, 7, 99, 325, 1006, 1015),
     "node": (2, 3, 7, 55),
-    "mail": (2, 3, 7, 13, 1004),
+    "mail": (2, 3, 7, 13, 1004, 1016),
     "fault": (2, 9, 22),
     "waiting": (2005, 2008),
 }

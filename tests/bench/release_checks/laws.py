@@ -18,7 +18,7 @@ from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import table
 from tests.bench.lab.runs import hush
 from tests.laws.excuses import EXCUSES
-from tests.laws.laws import LAWS, Verdict, check
+from tests.laws.laws import BY_CHANCE, LAWS, Verdict, check
 from tests.laws.setups import Trouble
 
 
@@ -33,7 +33,8 @@ def summarize(verdicts: dict[str, dict[int, Verdict]]) -> str:
     excused = [verdict.excused for by_seed in verdicts.values() for verdict in by_seed.values()]
     messages = sum(excused, Counter())
     exceptions = [["late mail that is excused", "pairs", "messages"]]
-    exceptions += [[text, str(sum(text in counts for counts in excused)), str(messages[text])] for text in EXCUSES]
+    texts = [*EXCUSES, BY_CHANCE]
+    exceptions += [[text, str(sum(text in counts for counts in excused)), str(messages[text])] for text in texts]
     return f"{table(laws)}\n\n{table(exceptions)}"
 
 

@@ -1,0 +1,149 @@
+"""Measures how a run has used the rates of its providers, from what the providers see.
+
+A *turn* is a message that a provider has counted against its rate, whether it has then accepted or refused it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from bisect import bisect_left
+from collections.abc import Iterator
+from functools import partial
+
+from router.limits.limit import Limit, parse_limit
+from tests.laws.drawing import OVER_AFTER_S
+from tests.laws.playing import Run, find_connections_max, list_limits
+from tests.laws.setups import HIDDEN_RATES, Message, Provider, Setup, Stream, Trouble
+
+FULL_SHARE = 0.7
+"""A rate is used up while the provider gets this share of it."""
+NEARBY_S = 5
+"""The use of a rate at a moment is measured from this long before it until this long after it."""
+CAUGHT_S = 120
+"""For this long, a message that is caught after its dot keeps its connection, even if other mail needs that."""
+SET_SHARE_MIN = 0.85
+LEARNED_SHARE_MIN = 0.7
+LEARNING_S = 180
+"""A rate that the nodes are not told has this long to be learned, from the start of a backlog."""
+BACKLOG_MIN = 5
+"""A provider has a backlog while this many messages that it would take have waited for `NEARBY_S`."""
+SPAN_MIN_S = 30
+"""The use of a rate is judged over at least this time, and over at least the period of the rate."""
+
+
+def watch_turns(run: Run) -> None:
+    """Make the providers of a run that has not begun yet record their turns."""
+
+    def answer(name, host, answer_envelope, job, client):
+        throttled = host.throttled
+        replies = answer_envelope(job, client)
+        if host.throttled == throttled:
+            run.turns.setdefault(name, []).append((host.now(), len(job.envelope.recipients)))
+        return replies
+
+    for name, host in run.mesh._topology.hosts.items():
+        host.answer_envelope = partial(answer, name, host, host.answer_envelope)
+
+
+def list_hidden_rates(provider: Provider) -> list[Limit]:
+    return [parse_limit(HIDDEN_RATES[habit]) for habit in provider.habits if habit in HIDDEN_RATES]
+
+
+def list_set_rates(provider: Provider) -> list[Limit]:
+    return [limit for limit in map(parse_limit, list_limits(provider)) if not limit.is_quota]
+
+
+def list_working(setup: Setup, stream: Stream, at: float) -> list[Provider]:
+    """Return the providers that would take some mail at some time."""
+    faults = [fault for fault in setup.faults if fault.since <= at < fault.until and not fault.node]
+    broken = {fault.provider for fault in faults if fault.trouble is not Trouble.SLOW}
+    return [item for item in setup.list_providers(stream) if item.name not in broken and not item.refuses(stream)]
+
+
+def list_awaited(setup: Setup, stream: Stream, at: float) -> list[Provider]:
+    """Return the working providers for which some mail waits while they are busy. A backup takes no overflow."""
+    working = list_working(setup, stream, at)
+    return [provider for provider in working if provider.tier != "backup"] or working
+
+
+def measure_use(run: Run, provider: Provider, rate: Limit, since: float, until: float) -> float:
+    """Return the share of a rate that was used in some time."""
+    turns = run.turns.get(provider.name, [])
+    turns = turns[bisect_left(turns, (since,)) : bisect_left(turns, (until,))]
+    return sum(rate.cost(recipients) for _, recipients in turns) / (until - since) / (rate.count / rate.period_s)
+
+
+def is_closed(run: Run, provider: Provider, at: float) -> bool:
+    """Return True if a provider has had all mail of its hidden minute, or if caught mail has all its connections."""
+    stays_dead = any(fault.provider == provider.name and fault.stays_dead for fault in run.setup.faults)
+    caught = [since for host, since in run.mesh.ledger.caught.values() if host == provider.name]
+    caught_count = sum(since <= at < since + CAUGHT_S for since in caught)
+    if stays_dead and caught_count >= (find_connections_max(provider) or math.inf):
+        return True
+    by_minute = [rate for rate in list_hidden_rates(provider) if rate.period_s > NEARBY_S]
+    return any(round(measure_use(run, provider, rate, at - rate.period_s, at), 3) >= 1 for rate in by_minute)
+
+
+def is_used_up(run: Run, provider: Provider, at: float) -> bool:
+    """Return True if a provider is closed at some time, gets about its set rate, or gets mail at a learned one."""
+    use = partial(measure_use, run, provider, since=at - NEARBY_S, until=at + NEARBY_S)
+    if is_closed(run, provider, at) or any(use(rate) >= FULL_SHARE for rate in list_set_rates(provider)):
+        return True
+    return any(map(use, list_hidden_rates(provider))) and run.mesh.throttled(provider.name) > 0
+
+
+def is_light(setup: Setup, message: Message, at: float) -> bool:
+    """Return True if a message's sender asks for no more than its equal part of the rates that it has at some time."""
+    stream = message.stream
+    mps = sum(_find_rate_mps(provider, stream) for provider in list_awaited(setup, stream, at))
+    begun = [other for other in setup.streams if other.since <= at]
+    senders = {_name_turn_taker(setup, other) for other in begun}
+    own = [other for other in begun if _name_turn_taker(setup, other) == _name_turn_taker(setup, stream)]
+    return sum(other.rate_mps for other in own) <= mps / len(senders)
+
+
+def list_unused_rates(run: Run) -> Iterator[str]:
+    """Yield a line for each backlog that has used too little of the rate of a working provider."""
+    for provider in run.setup.providers:
+        rates = [(rate, SET_SHARE_MIN) for rate in list_set_rates(provider)]
+        rates += [(rate, LEARNED_SHARE_MIN) for rate in list_hidden_rates(provider)]
+        for began, until in _list_backlogs(run, provider) if rates else ():
+            since = began + LEARNING_S if list_hidden_rates(provider) else began
+            if until - since < max(SPAN_MIN_S, *(rate.period_s for rate, _ in rates)):
+                continue
+            uses = [(measure_use(run, provider, rate, since, until), share_min) for rate, share_min in rates]
+            if all(use < share_min for use, share_min in uses):
+                yield f"a backlog uses {max(uses)[0]:.2f} of the rate of {provider.name} from {since} to {until} s"
+
+
+def _find_rate_mps(provider: Provider, stream: Stream) -> float:
+    rates = [*list_set_rates(provider), *list_hidden_rates(provider)]
+    return min((rate.count / rate.period_s / rate.cost(stream.recipients) for rate in rates), default=math.inf)
+
+
+def _name_turn_taker(setup: Setup, stream: Stream) -> tuple[str, str]:
+    """Return the route and the sender of some mail, by which it takes turns with other mail."""
+    has_route = stream.name == "codes" or (stream.via and stream.chooser == "route")
+    return stream.name if has_route else "", setup.name_sender(Message(0, stream, 0))
+
+
+def _list_backlogs(run: Run, provider: Provider) -> Iterator[tuple[int, int]]:
+    """Yield the first and the last second of each time in which a working provider has a backlog."""
+    for has_backlog, group in itertools.groupby(range(int(run.mesh.now)), partial(_has_backlog, run, provider)):
+        if has_backlog:
+            seconds = list(group)
+            yield seconds[0], seconds[-1]
+
+
+def _has_backlog(run: Run, provider: Provider, at: float) -> bool:
+    setup = run.setup
+    faults = [fault for fault in setup.faults if fault.node or fault.provider == provider.name]
+    if any(fault.since <= at < fault.until + OVER_AFTER_S for fault in faults):
+        return False
+    ledger = run.mesh.ledger
+    by_routes = [stream for stream in setup.streams if not stream.via or stream.chooser == "route"]
+    streams = [stream for stream in by_routes if provider in list_awaited(setup, stream, at)]
+    names = [name for message, name in run.names.items() if message.stream in streams and message.at + NEARBY_S <= at]
+    names = [name for name in names if name not in ledger.caught and name not in ledger.bounced]
+    return sum(at < ledger.arrived.get(name, math.inf) for name in names) >= BACKLOG_MIN
