@@ -2,7 +2,8 @@
 
 Of two classes that wait for the same exits, each would need some time for its backlog with only the exits that the
 other one lacks. The class that would be done sooner leaves the shared exits to its competitor. So a class that has all
-of its competitor's exits and more always gives way, and classes with the same exits just take turns.
+of its competitor's exits and more gives way, and classes with the same exits just take turns. They also take turns if
+giving way would cost the one class far more than it gains for the other, as with a small batch beside a large one.
 
 A class never gives way to one of lower priority, and always keeps an exit. Urgent mail does not give way at all.
 """
@@ -23,11 +24,19 @@ from router.priority import NORMAL
 
 DEMANDS_KEPT_S = 0.5
 """Demands are computed again after this time, which is also the interval at which nodes advertise their backlogs."""
-GAIN_MIN = 0.05
-"""Mail that has waited does not give way if that brings the competitor's end nearer by less than this fraction.
+LOSS_PER_GAIN_MAX = 6
+"""Mail that has waited gives way only if its class loses at most this many times what the competitor gains.
 
-With a higher value, a small route waits less, and the large one finishes later.
+Both count as fractions of the time that the class needs for its backlog. At this value, a small batch takes about as
+long at worst as it would without its further exits. With a lower one, those exits are idle while the competitor waits.
 """
+
+
+class Batch(NamedTuple):
+    """The backlog of a class, and the messages a second of the exits that its competitor lacks."""
+
+    backlog: int
+    own_mps: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +47,8 @@ class Demand:
     exits: frozenset[Hop]
     waits_elsewhere: bool
     """Whether the competitor has a backlog at another node that has lasted long enough for gossip to be true of it."""
-    is_slight: bool
-    """Whether the competitor gains less than `GAIN_MIN`."""
+    is_worthwhile: bool
+    """Whether the competitor's gain outweighs the loss of the class that gives way."""
 
 
 class CachedDemands(NamedTuple):
@@ -80,11 +89,11 @@ class Competition:
 
         `demand` names the competitor and the exits that both use. A competitor with waiting mail gets all of them. One
         that has delivered mail lately, but has none waiting, gets those with only one free slot. It gets none if it
-        would gain little and this message's own class has been waiting for a while.
+        would gain too little, and this message's own class has been waiting for a while.
         """
         now = case.now
         own = self._overflow.find_waiting(case.query.class_id, now)
-        if demand.is_slight and own is not None and own.compute_age_s(now) > SETTLE_S:
+        if not demand.is_worthwhile and own is not None and own.compute_age_s(now) > SETTLE_S:
             return frozenset()
         theirs = self._overflow.find_waiting(demand.class_id, now)
         if demand.waits_elsewhere or (theirs is not None and theirs.cohorts):
@@ -131,19 +140,24 @@ class Competition:
         their_exits = self._list_exits_in_use(RouteQuery(competitor), self._views.get(competitor, now), now)
         if our_exits <= their_exits or our_exits.isdisjoint(their_exits):
             return None
-        our_backlog = max(1, self._backlogs.sum_cluster(class_id, now).backlog)
-        their_total = self._backlogs.sum_cluster(competitor, now)
-        our_mps = sum(map(self._views.topology.estimate_exit_mps, our_exits - their_exits))
-        their_mps = sum(map(self._views.topology.estimate_exit_mps, their_exits - our_exits))
-        # This compares the two quotients of backlog and rate. It multiplies, because `their_mps` may be 0.
-        if our_backlog * their_mps >= max(1, their_total.backlog) * our_mps:
+        ours = self._measure_batch(class_id, our_exits - their_exits, now)
+        theirs = self._measure_batch(competitor, their_exits - our_exits, now)
+        # This compares the two quotients of backlog and rate. It multiplies, because their rate may be 0.
+        if ours.backlog * theirs.own_mps >= theirs.backlog * ours.own_mps:
             return None
+        shared = our_exits & their_exits
         return Demand(
             competitor,
-            our_exits & their_exits,
+            shared,
             waits_elsewhere=self._backlogs.get_age_elsewhere_s(competitor) > DEMANDS_KEPT_S,
-            is_slight=our_backlog < GAIN_MIN * their_total.backlog or our_mps < GAIN_MIN * their_total.exit_mps,
+            is_worthwhile=is_worth_giving_way(ours, theirs, self._sum_mps(shared)),
         )
+
+    def _measure_batch(self, class_id: str, own_exits: frozenset[Hop], now: float) -> Batch:
+        return Batch(max(1, self._backlogs.sum_cluster(class_id, now).backlog), self._sum_mps(own_exits))
+
+    def _sum_mps(self, exits: frozenset[Hop]) -> float:
+        return sum(map(self._views.topology.estimate_exit_mps, sorted(exits)))
 
     def _list_exits_in_use(self, query: RouteQuery, view: ClassView, now: float) -> frozenset[Hop]:
         """Return the working exits, here and at other nodes, whose cost a message may incur now.
@@ -155,3 +169,18 @@ class Competition:
         remote = [path.exits for tier in tiers for path in tier.list_paths(query.trace)]
         stalled = {link.hop for link in own if link.stalled}
         return frozenset(link.hop for link in own).union(*remote) - stalled
+
+
+def is_worth_giving_way(ours: Batch, theirs: Batch, shared_mps: float) -> bool:
+    """Return True if our batch should leave the shared exits to theirs, instead of taking turns there."""
+    loss = _estimate_end_s(ours, theirs, shared_mps, 0) / _estimate_end_s(ours, theirs, shared_mps, 0.5) - 1
+    gain = 1 - _estimate_end_s(theirs, ours, shared_mps, 1) / _estimate_end_s(theirs, ours, shared_mps, 0.5)
+    return loss <= LOSS_PER_GAIN_MAX * gain
+
+
+def _estimate_end_s(batch: Batch, other: Batch, shared_mps: float, part: float) -> float:
+    """Return when a batch ends that has a `part` of the shared exits until the other has ended, and then all."""
+    mps = batch.own_mps + part * shared_mps
+    other_mps = other.own_mps + (1 - part) * shared_mps
+    together_s = min(batch.backlog / mps, other.backlog / other_mps)
+    return together_s + (batch.backlog - together_s * mps) / (batch.own_mps + shared_mps)

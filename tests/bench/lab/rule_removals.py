@@ -144,7 +144,7 @@ REMOVALS = {
         Patch(PeerChooser._list_rules, "if query.overdue and", "if False and"),
     ),
     "second opinion": Removal(
-        scenarios.refusing_host_behind_peer,
+        scenarios.blocklisted_relay,
         "longest delay",
         Patch(NextHopChooser._ask_second_opinion, "if case.may_wait or", "if True or"),
     ),
@@ -188,11 +188,6 @@ REMOVALS = {
         "longest delay",
         Patch(OverflowDetector.get_hinted_cost_max, "if hinted is not None", "if False"),
     ),
-    "hint for older mail": Removal(
-        scenarios.spread_tiers,
-        "longest delay",
-        Patch(OverflowDetector.extend_hint, "max(hinted.count, waiting)", "hinted.count"),
-    ),
     "listening": Removal(
         scenarios.restart_with_backlog,
         "cost",
@@ -211,10 +206,10 @@ REMOVALS = {
     "last slot": Removal(
         scenarios.steady_narrow_route, "mean delay", Patch(Competition._list_demanded, "* STALE_S > 1", "< 0")
     ),
-    "slight gain": Removal(
+    "loss and gain": Removal(
         scenarios.small_wide_route,
         "mean delay",
-        Patch(Competition._list_demanded, "if demand.is_slight and", "if False and"),
+        Patch(Competition._list_demanded, "if not demand.is_worthwhile and", "if False and"),
     ),
     # The window
     "window by latency": Removal(

@@ -8,7 +8,9 @@ from __future__ import annotations
 import itertools
 from typing import NamedTuple
 
+from smtp_edge.reply import Reply
 from smtp_edge.simulation import HostReply, Mesh
+from smtp_edge.simulation.smtp.server import EnvelopeReplies
 
 
 class Span(NamedTuple):
@@ -568,6 +570,20 @@ def refusing_host_behind_peer(mesh: Mesh) -> Span:
     mesh.load("a", 5, until=20)
     mesh.load("a", 0.5, until=20, domain="other.test")
     return Span(0, 20)
+
+
+def blocklisted_relay(mesh: Mesh) -> Span:
+    """Two relays get a message each for the same host, which refuses the address of one of them."""
+    mesh.host("only")
+    mesh.relay("a", ["only"])
+    mesh.relay("b", ["only"])
+    refusal = EnvelopeReplies(mail=Reply(554, "Client host is on a blocklist", "5.7.1"))
+    mesh._topology.hosts["only"].answer_envelope = lambda _, client: (
+        refusal if client == mesh.relays["a"].node_id else None
+    )
+    for relay in "ab":
+        mesh.send(relay, ["ann@example.org"], at=6)
+    return Span(5, 20)
 
 
 def poison_at_mx(mesh: Mesh) -> Span:
