@@ -68,7 +68,7 @@ class Hangs:
     silent_since: float = math.inf
     """When the first message began that is unanswered and not overtaken, even if it is no evidence."""
     answered_began: float = -math.inf
-    """When the latest message began that the hop has answered in time."""
+    """When the latest message began that the hop has answered in time, or when another node saw its hang end."""
     timely_count: int = 0
     """The timely replies since a message last went unanswered."""
     late_s: float = 0.0
@@ -176,6 +176,12 @@ class Hangs:
         if not self.is_ejected and now - self.answered_began >= WORKING_S:
             self.step = self.step or step
             self.eject(now)
+
+    def note_answered_elsewhere(self, now: float) -> None:
+        """Use the hop again because another node does. Sessions that are still silent then count as overtaken."""
+        self.answered_began = now
+        self.changed_at = now
+        self.acquit(now)
 
     def lose_witnesses(self, now: float) -> None:
         """Test a hop at once that is out of use only on other nodes' reports, as they no longer see it hang."""
