@@ -33,8 +33,8 @@ class QuietTime(NamedTuple):
     length_s: float
 
 
-class Accepted(NamedTuple):
-    """A message that the host has accepted, and how much of its rate that has used."""
+class Turn(NamedTuple):
+    """A message that the host has not throttled, and how much of the rate it has used."""
 
     at: float
     cost: int
@@ -155,10 +155,10 @@ class LearnedRate:
         """When the measurement began."""
         self._taken = 0
         """The messages that were accepted since `_measured_at`."""
-        self._last_period: deque[Accepted] = deque()
-        """What the host has accepted in the last `PERIOD_MAX_S`, or in that time before the current pause."""
+        self._last_period: deque[Turn] = deque()
+        """The turns of the `PERIOD_MAX_S` up to the latest one."""
         self._account_count = 0
-        """What it has accepted from all nodes in such a time, until this node has measured a closed host itself."""
+        """The messages of all nodes in such a time, until this node has measured the closed host itself."""
         self._disturbed_until = -math.inf
         """A measurement does not count if most of it lies before this time."""
         self._was_far_below = False
@@ -294,8 +294,13 @@ class LearnedRate:
             self._lockout_s = self._quiet_s if self._quiet_s < LONG_PAUSE_S else 0.0
             # A test after a long gap may have needed a new session, so that the host has counted it late.
             self.next_at = (now if was_closed else self._began_at) + cost / self.rate
-        if self._resume_seen_at > -math.inf:  # most hosts never throttle
-            self._remember(Accepted(now, cost))
+        self._remember(Turn(now, cost))
+
+    def note_spent(self, now: float, cost: int) -> None:
+        """Count a message that the host has refused for another reason. In a pause, that says nothing of the rate."""
+        if self.paused_at is None:
+            self._taken += cost
+            self._remember(Turn(now, cost))
 
     def grow(self, now: float) -> None:
         """Raise the learned rate with the time since the host last throttled, to find out whether it allows more.
@@ -424,9 +429,11 @@ class LearnedRate:
             far_below = False
         self._was_far_below = far_below
 
-    def _remember(self, accepted: Accepted) -> None:
-        self._last_period.append(accepted)
-        while self._last_period[0].at <= accepted.at - PERIOD_MAX_S:
+    def _remember(self, turn: Turn) -> None:
+        if self._resume_seen_at == -math.inf:  # most hosts never throttle
+            return
+        self._last_period.append(turn)
+        while self._last_period[0].at <= turn.at - PERIOD_MAX_S:
             self._last_period.popleft()
 
     def _estimate_rate_before_pause(self) -> float:
@@ -435,7 +442,7 @@ class LearnedRate:
         A host that counts by the minute takes a burst, and then nothing. A measurement that has begun at a short pause
         within the burst sees only the rest of the minute, and is far too low.
         """
-        own_count = sum(accepted.cost for accepted in self._last_period)
+        own_count = sum(turn.cost for turn in self._last_period)
         return max(own_count, self._account_count / self._relays) / max(PERIOD_MAX_S, self._refusing_s)
 
     def _compute_trial_gap_s(self) -> float:
