@@ -64,14 +64,14 @@ def may_wait_for(case: Case, link: MeasuredLink) -> bool:
 
 
 def list_refusing(case: Case) -> tuple[str, ...]:
-    """Return the names of the smart hosts that refuse a message, whichever node offers it.
+    """Return the names of the smart hosts that refuse a message or ignore its domain, whichever node offers it.
 
-    `case.futile` also has exits that only hang or lack quota, which do not count. Nor does a refusal of this node's IP
-    address.
+    `case.futile` also has exits that hang for all mail or lack quota, which do not count. Nor does a refusal of this
+    node's IP address.
     """
     if not case.futile:
         return ()
-    hops = {hop for hop in case.futile if case.is_barred(hop, *gate.OF_REFUSALS)}
+    hops = {hop for hop in case.futile if case.is_barred(hop, *gate.OF_REFUSALS, gate.DOMAIN_HANGS)}
     if case.query.about is not About.ADDRESS:
         hops.update(case.query.refused_by)
     return tuple(sorted(hop.name for hop in hops if hop.kind is HopKind.SMART_HOST))

@@ -48,6 +48,10 @@ class SilentDomains:
         hang = self.hangs.get(_normalize(domains))
         return hang if hang is not None and hang.is_silent else None
 
+    def has_only_other(self, domains: str) -> bool:
+        """Return True if all unanswered mail is for one domain, and that is another than the given one."""
+        return len(self.hangs) == 1 and _normalize(domains) not in self.hangs
+
     def has_hung_before(self, domains: str, at: float) -> bool:
         """Return True if mail for a domain was unanswered at some time, and has got no reply since."""
         hang = self.hangs.get(_normalize(domains))
