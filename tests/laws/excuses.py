@@ -115,6 +115,7 @@ def awaits_turn(late: Late) -> bool:
 
 
 IN_BACKLOG = "in a backlog at a used-up rate: its throughput is compared instead"
+AWAITS_TURN = "of a light sender at a used-up rate: its turn may take 30 s"
 EXCUSES: dict[str, Callable[[Late], bool]] = {
     "caught after its dot: sending it again could double it": is_caught,
     "on a dead node's disk: no other node has it": is_on_dead_disk,
@@ -125,7 +126,7 @@ EXCUSES: dict[str, Callable[[Late], bool]] = {
     "pushed into an outage by a short delay": meets_next_outage,
     IN_BACKLOG: is_in_backlog,
     "at a closed host: its hidden minute is used up, or caught mail has its connections": meets_closed_host,
-    "of a light sender at a used-up rate: its turn may take 30 s": awaits_turn,
+    AWAITS_TURN: awaits_turn,
 }
 """The exceptions with their reasons. The first one that applies to a message is counted."""
 OF_LIMITS = (is_in_backlog, meets_closed_host, awaits_turn)

@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from tests.laws import rates
 from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
-from tests.laws.excuses import EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late
+from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
 from tests.laws.playing import DRAIN_MAX_S, Run, play
 from tests.laws.setups import Message, Trouble
 
@@ -126,7 +126,7 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
     """Play the changed set-up, and judge the light mail that has waited for the end of its first fault.
 
     Comparable mail is of the same kind, or of any kind if the fault is plainly one of the host or the account. The rate
-    has room for the light mail, so a backlog of other mail excuses nothing.
+    has room for the light mail, so a backlog of other mail excuses only the wait for a turn.
     """
     if not pair.changed.faults:
         return Verdict(0, Counter(), "")
@@ -146,6 +146,8 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
             continue
         if excuse := next((text for text, applies in excuses.items() if applies(late)), None):
             excused[excuse] += 1
+        elif awaits_turn(late._replace(allowed_s=late.base_s + law.slack_s)):
+            excused[AWAITS_TURN] += 1
         else:
             unexcused.append(late)
     faults = [*_list_faults(law, Comparison(excused, unexcused, 0), len(waiting)), *rates.list_unused_rates(run)]
