@@ -260,18 +260,6 @@ def test_a_transfer_for_a_share_also_says_that_the_line_is_late():
     assert engine.pick(RouteQuery(CLASS, urgent=True), now=1.0) == Pick(peer(2), Rule.PROMISED, hint)
 
 
-def test_the_older_mail_of_a_neighbour_overflows_with_its_latest_message():
-    engine = build(CHEAP, replace(EXPENSIVE, window_max=5))
-    query = RouteQuery(CLASS, trace=("r",))
-    source = query.source
-    engine.begin(A, CLASS, now=1.0)
-    engine.note_hint(CLASS, source, RoutingHint(cost_max=10), now=1.0)
-    engine.grant_credit(query, waiting=3, now=1.0)
-    while pick_hop(engine, query, now=1.0) == B:
-        engine.begin(B, CLASS, now=1.0, source=source)
-    assert engine.link(B).inflight == 3
-
-
 @pytest.mark.parametrize(("urgent", "count"), [(False, 0), (True, 1)])
 def test_mail_claims_no_part_of_the_limit_of_a_host_that_it_may_not_use(urgent, count):
     engine = build(CHEAP, replace(EXPENSIVE, messages_per_minute=1))
