@@ -7,9 +7,12 @@ coarser `WaitReason` values, which the queue stores and which decide how the del
 from __future__ import annotations
 
 import enum
-from typing import Self
+from typing import NamedTuple, Self
 
 from router.value import value
+
+AND = "; and "
+"""Separates the hosts in the cause of a wait (`router.explain.causes`)."""
 
 
 class WaitReason(enum.StrEnum):
@@ -145,3 +148,25 @@ class NoHop:
 
     def __str__(self) -> str:
         return self.obstacle.format(hop=self.hop, detail=self.detail)
+
+
+class Question(NamedTuple):
+    """What the cause of a delivery's wait depends on."""
+
+    class_id: str
+    reason: WaitReason
+    words: str
+    """The router's own words for `reason`."""
+    named: tuple[str, ...] = ()
+    """The ids of the only hops that the delivery may use. If there are none, it may use those of its route."""
+
+
+def name_host(hop_id: str) -> str:
+    """Name a smart host, or the MX hosts of a domain, as the subject of a sentence. A peer keeps its id."""
+    kind, _, name = hop_id.partition(":")
+    return {"host": name, "mx": f"the MX host of {name}"}.get(kind, hop_id)
+
+
+def describe_failure(hop_id: str, reply: str) -> str:
+    """Word a failed attempt as the cause of a wait. `reply` is that of the hop, or says why there was none."""
+    return f"{name_host(hop_id)} {'said' if reply[:3].isdecimal() else 'failed'}: {reply}"

@@ -5,11 +5,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
-from gossip.linkstate import AttemptCounts, HangReport, LinkState, LinkStatus
+from gossip.linkstate import AttemptCounts, HangReport, LinkState, LinkStatus, fit_text
 from router.decision import Hop, HopKind, HopState
 from router.links.breaker import FAILED
+from router.links.fault_words import describe_fault, describe_pace
 from router.links.measured_link import MeasuredLink
 from router.policy import RouteRule, RouteTable
 from router.settings import SCAN_PER_LINK_S
@@ -187,7 +189,11 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         awaits_large_mail=link.hop.kind is HopKind.SMART_HOST and link.awaits_large_mail(now),
         hang=link.hangs.build_report(now) if link.is_exit else None,
     )
-    return add_terms(measured, link.terms) if link.hop.kind is HopKind.SMART_HOST else measured
+    if link.hop.kind is not HopKind.SMART_HOST:
+        return measured
+    if link.limiter is not None or link.breaker.fault:  # drains and hangs have fields of their own
+        measured = replace(measured, fault=fit_text(describe_fault(link)), pace=fit_text(describe_pace(link, now)))
+    return add_terms(measured, link.terms)
 
 
 def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Levels:

@@ -93,19 +93,32 @@ def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
 def name_event(note: pb.HistoryNote | pb.MailEvent) -> str:
     """Return the event of a line of history, with `deferred` for mail that has only found no next hop.
 
-    The queue stores that event as `held` too. A real hold differs by its detail, which says who holds the mail.
+    The queue stores that event as `held` too. A real hold has no reply, and its detail says who holds the mail.
     """
-    return "deferred" if note.event == "held" and not note.detail else note.event
+    return "deferred" if note.event == "held" and (note.reply or not note.detail) else note.event
+
+
+def reword_note(note: pb.HistoryNote | pb.MailEvent) -> None:
+    """Prepare a line of history for people. The cause of a wait replaces the router's words for it."""
+    event = name_event(note)
+    if event != note.event and note.detail:
+        note.reply = note.detail
+        note.detail = ""
+    note.event = event
+    note.reply = reword_routing(note.reply)
 
 
 def reword_found(message: pb.FoundMessage) -> None:
     """Replace the router's terms in a message that a search has found, before it is shown to a person."""
     outcomes = (outcome for record in message.records for outcome in record.outcomes)
     for outcome in (message.outcome, *outcomes):
+        if outcome.status == "waiting" and outcome.cause:
+            outcome.reply = outcome.cause
+            outcome.cause = ""
         outcome.reply = reword_routing(outcome.reply)
+        outcome.cause = reword_routing(outcome.cause)
     for event in message.timeline:
-        event.reply = reword_routing(event.reply)
-        event.event = name_event(event)
+        reword_note(event)
 
 
 def is_measured(link: pb.NextHop | pb.Link) -> bool:

@@ -14,6 +14,7 @@ from playwright.sync_api import Locator, Page, expect, sync_playwright
 from smtp_edge.config.load import load_configuration
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.web.charts import build_charts
+from smtp_edge.tools.web.history import convert_outages
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
 from tests.support.processes.browser import CHROMIUM, launch, list_overlaps
@@ -282,6 +283,22 @@ def test_a_script_stops_and_resumes_a_sender_by_the_short_form(cluster: JoinedCl
 def click_bar(page: Page, chart: str, index: int, count: int) -> None:
     bars = page.get_by_role("img", name=chart).locator(".u-over")
     bars.click(position={"x": (index + 0.5) / count * bars.evaluate("element => element.clientWidth"), "y": 20})
+
+
+def test_late_mail_at_a_spare_is_blamed_on_the_provider_that_hung(page: Page) -> None:
+    counts = [[0, 9]] * 2 + [[0, 5, 0, 0, 4], [0, 9]]
+    points = [pb.SeriesPoint(provider="spare", period=period, delay_counts=some) for period, some in enumerate(counts)]
+    starts_s = range(1_772_366_400, 1_772_366_400 + 4 * 3600, 3600)
+    hang = pb.Outage(subject="host:main", kind="failure", since_unix_s=starts_s[2], until_unix_s=starts_s[2] + 60)
+    hang.faults.add(state="hanging")
+    charts = build_charts(points, starts_s, ["main"]) | convert_outages(pb.ListOutagesResponse(outages=[hang]))
+    assert page.context.browser is not None
+    with page.context.browser.new_page() as tab:
+        tab.route("**/charts?*", lambda route: route.fulfill(json={"result": charts}))
+        tab.goto(page.url.partition("#")[0] + "#/charts")
+        expect(tab.get_by_role("link", name="Late mail while main failed: ")).to_be_visible()
+        expect(tab.get_by_role("link", name="Hung: ")).to_have_count(1)
+        expect(tab.get_by_role("link", name="Slow: ")).to_have_count(0)
 
 
 def test_a_click_on_a_slow_period_asks_for_the_mail_that_was_slower_than_usual(page: Page) -> None:

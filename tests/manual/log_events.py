@@ -35,7 +35,8 @@ SUBJECTS = {
         transaction
     """,
     "Delivering mail": """
-        attempt canary dsn events feedback limit limits message.converted mta_sts oauth probe recipient route site tls
+        attempt canary delivery dsn events feedback limit limits message.converted mta_sts oauth probe
+        recipient route site tls
     """,
     "The queue": "drain queue",
     "Second copies, PostgreSQL and takeovers": "copies queue.doubts_ended queue.doubts_left queue.file_not_restored",

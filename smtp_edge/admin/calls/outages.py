@@ -109,6 +109,7 @@ def convert_logbook(pages: Iterable[Summary], last_look_s: float) -> pb.ListSigh
             since_unix_s=spell.since_s,
             until_unix_s=spell.until_s,
             paused_s=spell.paused_s,
+            pauses_unix_s=spell.pauses_s,
             recoveries=spell.recoveries,
             ongoing=not spell.has_ended and spell.until_s >= last_look_s,
             ended=spell.has_ended,

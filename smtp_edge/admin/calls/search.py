@@ -98,6 +98,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
                 with_events=request.with_events,
                 outages=node.canaries.outages,
                 members=members,
+                find_cause=node.dispatcher.describe_cause,
             )
         wanted = named if members else recipients
         narrow_recipients(record, item.facts, wanted, named, request.recipients_max or RECIPIENTS_DEFAULT)

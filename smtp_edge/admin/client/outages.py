@@ -404,10 +404,23 @@ def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen], lin
     outage.seen_by.extend(sorted(by_node))
     outage.unaffected.extend(_list_unaffected(outage, watched, links))
     outage.faults.extend(_list_faults(run))
+    outage.parts_unix_s.extend(_list_parts(stretches))
     routes = {tuple(seen.sighting.routes) for seen in run}
     if all(routes):
         outage.routes.extend(sorted(set().union(*routes)))
     return outage
+
+
+def _list_parts(stretches: Iterable[Sequence[_Seen]]) -> Iterator[float]:
+    """Yield the start and the end of each period of an outage that counts towards its length."""
+    parts = []
+    for seen in (seen for stretch in stretches for seen in _select_proof(stretch)):
+        pauses_s = (min(max(at_s, seen.since_s), seen.until_s) for at_s in seen.sighting.pauses_unix_s)
+        bounds_s = [seen.since_s, *pauses_s, seen.until_s]
+        parts += [seen.cut(*period) for period in zip(bounds_s[::2], bounds_s[1::2], strict=False)]
+    for run in _split_runs(parts, 0):
+        yield run[0].since_s
+        yield max(seen.until_s for seen in run)
 
 
 def _select_proof(stretch: Sequence[_Seen]) -> list[_Seen]:

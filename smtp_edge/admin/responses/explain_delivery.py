@@ -20,7 +20,7 @@ from smtp_edge.admin.responses import convert
 from smtp_edge.admin.wording import describe_backlog, describe_overflow, reword_hold
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
-from smtp_edge.core.dispatch.queue_position import QueuePosition
+from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, QueuePosition
 from smtp_edge.core.dispatch.settle.settlement import FATES_MAX, label_fate
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.late_outcomes import FATE
@@ -68,6 +68,8 @@ class DeliveryContext:
     """The names of the sinks that may choose the next hop in place of the router."""
     has_named_hops: bool = False
     """Whether the delivery may use only the hops that somebody has named for it."""
+    cause: str = ""
+    """The hosts for which the delivery waits, with their faults."""
 
     @property
     def expander(self) -> str:
@@ -111,7 +113,7 @@ def divide_history(history: MessageHistory) -> Iterator[tuple[QueuedDelivery, Me
     last_by_event: dict[tuple[str, bool], int] = {}
     for number, note in enumerate(history.notes):
         last_by_hop[note.hop] = number
-        last_by_event[note.event, bool(note.detail)] = number
+        last_by_event[note.event, bool(note.detail and not note.cause)] = number
         if fate := FATE.match(note.detail):
             by_label[note.detail[: fate.start("addresses")]].append(number)
     for delivery in history.deliveries:
@@ -125,6 +127,10 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
     """Explain to an operator why one delivery of a message is in its current state, and what happens next."""
     answer, following = _explain(history, delivery, context)
     shown = convert.convert_delivery(Claim(history.entry, delivery, 0), context.position)
+    shown.cause = context.cause
+    quotes_attempt = delivery.state is DeliveryState.DEFERRED and delivery.wait.reason in AFTER_ATTEMPT
+    if context.cause and not quotes_attempt:
+        answer = context.cause + _describe_refusal(delivery)
     fates = _describe_fates(history, delivery)
     if delivery.state is DeliveryState.RELAYED and fates:
         shown.stage = PARTLY_BOUNCED
@@ -237,21 +243,28 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
 
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
     """Quote the line of history about a delivery's hold, or list its holds if that line does not tell all."""
-    note = next((note for note in reversed(history.notes) if note.event in ("held", "released") and note.detail), None)
+    orders = (note for note in reversed(history.notes) if note.event in ("held", "released") and not note.cause)
+    note = next((note for note in orders if note.detail), None)
     if note is None or note.event == "released" or len(delivery.wait.holds) > 1:
         return f"it is held: {reword_hold(ALSO.join(map(str, delivery.wait.holds)))}"
     return f"it is held since {convert.convert_time(note.at)}{separator} {reword_hold(note.detail)}"
 
 
+def _describe_refusal(delivery: QueuedDelivery) -> str:
+    """Return the clauses that say what follows from a delivery's last refusal, each after a semicolon."""
+    note = delivery.wait.refusal
+    if note is None:
+        return ""
+    text = "; it does not bounce while the host refuses other mail too" if note.in_run else ""
+    if note.stay_at:
+        text += f"; it is retried only at {name_host(note.stay_at)}"
+        text += ", which has refused its content before" if note.about is not note.reading.about else ""
+    return text
+
+
 def _explain_deferral(delivery: QueuedDelivery) -> str:
     """Say how the last attempt of a deferred delivery ended, and what limits its next one."""
-    last = delivery.wait.describe() or "no reply"
-    note = delivery.wait.refusal
-    if note is not None and note.in_run:
-        last += "; it does not bounce while the host refuses other mail too"
-    if note is not None and note.stay_at:
-        last += f"; it is retried only at {name_host(note.stay_at)}"
-        last += ", which has refused its content before" if note.about is not note.reading.about else ""
+    last = (delivery.wait.describe() or "no reply") + _describe_refusal(delivery)
     if not delivery.attempts or delivery.wait.reason is WaitReason.EXITS_REFUSE:
         return f"no next hop has accepted it: {last}"
     if not (delivery.wait.reason or delivery.last_hop):

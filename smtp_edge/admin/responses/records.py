@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from router.decision import HopKind
 from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure
+from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.admin.wording import name_hop, reword_hold
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import forwarded
@@ -72,11 +73,12 @@ def convert_mail(
     with_events: bool,
     outages: Sequence[Outage] = (),
     members: Sequence[QueuedDelivery] = (),
+    find_cause: Callable[[QueuedDelivery], str] = lambda delivery: delivery.wait.cause,
 ) -> pb.MailRecord:
     """Convert a message of the node `node_name`. `names` has the names of the cluster's nodes by their ids.
 
     `outages` are the periods in which smart hosts have lost canaries. With `members`, the outcomes and events of other
-    deliveries are left out.
+    deliveries are left out. `find_cause` says why a delivery waits now.
     """
     entry = mail.entry
     facts = mail.facts
@@ -94,7 +96,7 @@ def convert_mail(
         subject=facts.subject,
         client=facts.client,
         size_bytes=entry.data.size_bytes,
-        outcomes=_add_reports(_Outcomes(mail, node_name, names, outages, members), mail.notes),
+        outcomes=_add_reports(_Outcomes(mail, node_name, names, outages, members, find_cause), mail.notes),
         expanded_to=[queue_id for expansion in expansions if expansion for queue_id in expansion[1].split()],
         events=_list_events(_keep_history_of(members, mail), node_name, names) if with_events else (),
     )
@@ -167,7 +169,9 @@ class _Outcomes:
         names: Mapping[str, str],
         outages: Sequence[Outage],
         members: Sequence[QueuedDelivery],
+        find_cause: Callable[[QueuedDelivery], str],
     ) -> None:
+        self._find_cause = find_cause
         self._deliveries = members or mail.deliveries
         self._mail = mail
         self._outages = outages
@@ -224,8 +228,14 @@ class _Outcomes:
                 owner = self._last_owners.get((hop, reply), owner)
             outcome = self._build(status, addresses, hop, reply, owner)
             outcome.state = delivery.state
+            outcome.cause = self._describe_cause(delivery)
             outcome.next_attempt_at = convert_time(delivery.next_attempt_at) if status is Status.WAITING else ""
             yield outcome
+
+    def _describe_cause(self, delivery: QueuedDelivery) -> str:
+        if delivery.state.final:
+            return explain_lateness(delivery, self._mail.notes, len(self._mail.deliveries))
+        return self._find_cause(delivery)
 
     def _list_earlier_handovers(self) -> Iterator[pb.MailOutcome]:
         """Yield an outcome for each reply with which a hop took some recipients of a delivery and left others."""

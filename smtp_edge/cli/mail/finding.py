@@ -1,14 +1,18 @@
-"""What the commands `find` and `report` share: how they read and show times, and gaps in the history."""
+"""What `find`, `why` and `report` share: the choice of a message, times, and gaps in the history."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.times import Period, parse_period
+from smtp_edge.cli.shared.all_nodes import Caller, exit_on_failure
+from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.gaps import Gap
@@ -26,6 +30,31 @@ class When(click.ParamType):  # type: ignore[type-arg]
             return parse_period(str(value), datetime.now())
         except ValueError as error:
             self.fail(str(error), param, ctx)
+
+
+def choose_message(caller: Caller, word: str) -> str:
+    """Return the queue id of the message that `why` explains for an address or a Message-ID, or exit."""
+    from smtp_edge.admin.client.search import find_mail
+
+    word = word.encode(errors="replace").decode()
+    findings = find_mail(caller, pb.MailFilter(words=[word]))
+    messages = [message for message in findings.messages if message.status != "refused"]
+    if findings.before:  # an older message may still wait
+        messages += find_mail(caller, pb.MailFilter(words=[word], statuses=["waiting", "held"]), limit=1).messages
+    command = f"`smtpmesh find {shlex.quote(word)}`"
+    if not messages:
+        exit_on_failure(findings.answers)
+        fail(f"no accepted message is known for {word}; {command} also shows refusals", EXIT_NOT_DONE)
+    if len(messages) > 1:
+        click.echo(f"several messages match; {command} lists them\n", err=True)
+    return max(messages, key=_rank_message).records[-1].queue_id
+
+
+def _rank_message(message: pb.FoundMessage) -> tuple[bool, bool, str]:
+    """Return a sort key that puts last the newest message that waits, or else the newest that was delayed."""
+    outcomes = [outcome for record in message.records for outcome in record.outcomes]
+    waits = any(outcome.status in ("waiting", "held") for outcome in outcomes)
+    return waits, not waits and any(outcome.cause for outcome in outcomes), message.id
 
 
 def describe_gaps(gaps: Iterable[Gap]) -> Iterator[str]:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from smtp_edge.admin import messages as pb
+from smtp_edge.admin.wording import reword_routing
 from smtp_edge.base.smtp import drop_folder
 from smtp_edge.cli.shared.common import CONFIG, fail
 from smtp_edge.config.own_classes import EVENTS_CLASS
@@ -95,7 +96,7 @@ def _list_queued(client: NodeClient) -> Iterator[Listed]:
         states = {delivery.state for delivery in deliveries}
         queue_name = next(name for state, name in QUEUE_NAMES.items() if state in states)
         reasons = {
-            address: delivery.last_reply or delivery.reason
+            address: reword_routing(delivery.cause or delivery.last_reply or delivery.reason)
             for delivery in deliveries
             for address in delivery.recipients
         }

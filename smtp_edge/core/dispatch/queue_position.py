@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from smtp_edge.core.dispatch.class_queues import ClassQueue
+from router.waiting import Question, WaitReason, describe_failure
+from smtp_edge.core.dispatch.class_queues import NOT_ASKED, ClassQueue
+from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.schedule.retries import GIVES_WAY
+from smtp_edge.core.dispatch.wait_notes import describe_silence
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
+from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery
+
+AFTER_ATTEMPT = (WaitReason.DEFERRED, WaitReason.TLS_REFUSED, WaitReason.ATTEMPT_FAILED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +27,8 @@ class QueuePosition:
     """The id of the next hop to which the delivery is being sent, or empty if it is waiting."""
     is_blocked: bool = False
     """True if the delivery waits for more than its turn, so that no time can be given for its next attempt."""
+    is_of_node: bool = False
+    """True if this node cannot send the delivery, whatever its next hops do."""
 
 
 def find_position(waiting: WaitingDelivery, queue: ClassQueue | None, now: float) -> QueuePosition:
@@ -45,3 +53,25 @@ def find_position(waiting: WaitingDelivery, queue: ClassQueue | None, now: float
     before = line.deliveries.index(waiting)
     reason = blocked.reason + (f", {before} before it" if before else "")
     return QueuePosition("waiting", reason, since_s, is_blocked=blocked.lasts)
+
+
+def find_cause(context: Context, waiting: WaitingDelivery, queue: ClassQueue | None) -> str:
+    """Return the faults of the hosts for which a delivery waits in memory, or an empty string."""
+    if waiting.attempt is not None:
+        return describe_silence(waiting.attempt)
+    if queue is None or waiting not in queue:
+        return waiting.cause
+    return context.find_cause(waiting, queue.get_line(waiting).blocked)
+
+
+def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
+    """Return the present faults of the hosts for which a delivery waits on disk, or else the last known ones."""
+    wait = delivery.wait
+    if delivery.state is DeliveryState.HELD or delivery.state.final:
+        return ""
+    if wait.reason in AFTER_ATTEMPT and delivery.last_hop and not wait.needs_exit:
+        return describe_failure(delivery.last_hop, wait.summary)
+    question = Question(delivery.class_id, wait.reason, wait.reply, wait.named)
+    if not wait.reason and context.configuration.sinks.mesh is not None:  # a sink might name other hosts
+        question = Question(delivery.class_id, WaitReason.NO_SLOT, NOT_ASKED.reason)
+    return context.observer.describe_wait(question) or wait.cause

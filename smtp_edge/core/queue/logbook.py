@@ -23,7 +23,9 @@ from smtp_edge.core.queue.tally import QUARTER_S, UNSAVED_MAX
 FLAP_S = 300
 """Faults of one kind with at most this time between them are one outage. A higher value joins unrelated ones."""
 RESUME_S = 60
-"""A fault that returns within this time continues its spell, which keeps only the sum of its interruptions."""
+"""A fault that returns within this time continues its spell, with an interruption."""
+PAUSES_MAX = 30
+"""Most interruptions of a spell whose times are kept. Further ones count only in their sum."""
 BLIND_S = 20
 """If two looks are further apart, the process was frozen or the clock has jumped, and the time was not observed."""
 SLICE_S = 15
@@ -98,6 +100,15 @@ class Spell(msgspec.Struct, omit_defaults=True):
     stopped_s: tuple[float, ...] = ()
     """The first and the last moment at which mail waited without a way out, if any did."""
     waiting_max: int = 0
+    pauses_s: tuple[float, ...] = ()
+    """The start and the end of each interruption. Earlier releases have kept only their sum."""
+
+    def add_pause(self, since_s: float, until_s: float) -> None:
+        if until_s <= since_s:
+            return
+        self.paused_s = round(self.paused_s + until_s - since_s, 2)
+        if len(self.pauses_s) < 2 * PAUSES_MAX:
+            self.pauses_s += (round(since_s, 2), until_s)
 
     def add_stop(self, moments_s: tuple[float, ...]) -> None:
         if known_s := self.stopped_s + moments_s:
@@ -244,7 +255,7 @@ class Logbook:
             page.spells.append(spell)
         elif spell.has_ended:
             proven_s = max(spell.since_s, spell.until_s - spell.untested_s)
-            spell.paused_s = round(spell.paused_s + max(0.0, since_s - proven_s), 2)
+            spell.add_pause(proven_s, since_s)
             spell.until_s = page.until_s
             spell.has_ended = False
         spell.untested_s = round(sight.untested_s, 2)

@@ -14,11 +14,13 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
+from functools import lru_cache
 from itertools import groupby
 
 import msgspec
 
 from router.policy import DIRECT_PREFIX, MX_VIA, split_class_id
+from router.waiting import AND, describe_failure
 from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
@@ -56,6 +58,7 @@ FAILED_ATTEMPT = "attempt"
 _PEER = "peer:"
 _HOST = "host:"
 _VARIABLE = re.compile(r"[@\d]")
+_QUOTED = re.compile(r"(?<=: )[45]\d\d[ -].*", re.DOTALL)
 _CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
 
 Departure = tuple[str, str, bool]
@@ -224,7 +227,7 @@ class Tally:
         for fate in settlement.fates or (whole,):
             count = len(fate.recipients)
             if fate.state is DeliveryState.DEFERRED:
-                self._add_failure("deferred", "deferral_reasons", fate.reply, count, at)
+                self._add_deferral(settlement, fate, at)
             elif fate.state in (DeliveryState.FAILED, DeliveryState.EXPIRED):
                 self._add_bounces(claim, settlement, fate, at)
             elif fate.state is DeliveryState.RELAYED and provider:
@@ -233,6 +236,25 @@ class Tally:
                 departure = claim.delivery.class_id, settlement.hop, settlement.overflow
                 quarter = self._add_delivered(departure, [delay_s] * count, at)
                 quarter.rank_delivered([claim.entry.envelope.sender] * count, addresses)
+
+    def add_cause(self, claim: Claim, cause: str, at: datetime) -> None:
+        """Count the recipients of a delivery that has begun to wait for a host's fault or limit."""
+        if not claim.entry.has_events:
+            self._touch_quarter(at).rank(
+                "deferral_reasons", [_generalise_cause(cause)] * len(claim.delivery.recipients)
+            )
+
+    def _add_deferral(self, settlement: Settlement, fate: RecipientFate, at: datetime) -> None:
+        """Count deferred recipients, with their reason unless `add_cause` has just counted that."""
+        quarter = self._touch_quarter(at)
+        quarter.volumes["deferred"] += len(fate.recipients)
+        cause = settlement.wait.cause if settlement.wait is not None else ""
+        if cause and any(note.cause == cause for note in settlement.notes):
+            return
+        reason = _generalise_cause(cause) if cause else _generalise(fate.reply)
+        if settlement.hop.startswith(_HOST):
+            reason = describe_failure(settlement.hop, reason)
+        quarter.rank("deferral_reasons", [reason] * len(fate.recipients))
 
     def add_late(self, entry: QueueEntry, outcome: LateOutcome, *, is_hard: bool) -> None:
         """Count a later bounce or a complaint. `is_hard` is True for a bounce that providers hold against a sender."""
@@ -330,6 +352,12 @@ def _count_domains(addresses: Iterable[tuple[str, int]]) -> Counter[str]:
     for address, count in addresses:
         domains[address[address.rfind("@") + 1 :].lower() or NULL_SENDER] += count
     return domains
+
+
+@lru_cache(maxsize=256)
+def _generalise_cause(cause: str) -> str:
+    """Generalise only the replies in the cause of a wait, so that the names and limits of the hosts remain."""
+    return AND.join(_QUOTED.sub(lambda reply: _generalise(reply[0]), part) for part in cause.split(AND))
 
 
 def _generalise(reply: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean
 
 from smtp_edge.admin.wording import find_share, is_measured, name_hop, reword_routing
@@ -26,17 +26,17 @@ HEALTHY_MIN = 0.9
 FULL_VERDICTS = ("no-room", "no-slot")
 
 
-def list_routes(class_ids: Sequence[str]) -> list[str]:
-    """Return the routes that have a graph. The first is shown unless another one is chosen."""
+def list_routes(class_ids: Sequence[str], stopped: Collection[str] = ()) -> list[str]:
+    """Return the routes that have a graph, the `stopped` ones first. The first is shown unless another is chosen."""
     domains = [name for name in class_ids if name.startswith(MX)]
     routes = [name for name in class_ids if name not in domains]
     if domains:
         routes += [ALL_DOMAINS, *domains]
-    return sorted(routes, key=lambda name: name == EVENTS_CLASS)
+    return sorted(routes, key=lambda name: (name == EVENTS_CLASS, name not in stopped))
 
 
 def build_graph(sample: Sample, rates: Mapping[Key, float], relays: Sequence[Json], route: str) -> Json:
-    """Return the `tiers`, `links` and `detours` of a route. `relays` are the entries of the nodes in the page."""
+    """Return the `tiers`, `links`, `detours` and `waiting` mail of a route. `relays` are the nodes of the page."""
     names = {relay["node_id"]: relay["name"] for relay in relays if relay["listed"]}
     present = {relay["name"] for relay in relays if relay["present"]}
     rows = {name: _find_row(state.routes.routes, route) for name, state in sample.relays.items()}
@@ -49,7 +49,21 @@ def build_graph(sample: Sample, rates: Mapping[Key, float], relays: Sequence[Jso
     order = [*(host["name"] for tier in tiers for host in tier["providers"]), *names.values()]
     places = {name: place for place, name in enumerate(order)}
     links.sort(key=lambda link: places[link["to"]])
-    return {"route": route, "tiers": tiers, "links": links, "detours": _list_detours(relays, links)}
+    return {
+        "route": route,
+        "tiers": tiers,
+        "links": links,
+        "detours": _list_detours(relays, links),
+        "waiting": _count_waiting(sample, route),
+    }
+
+
+def _count_waiting(sample: Sample, route: str) -> dict[str, int]:
+    """Count the waiting deliveries of a route at each node that has answered."""
+    return {
+        name: sum(item.count for item in state.queue.classes if _fold(item.class_id, route) == route)
+        for name, state in sample.relays.items()
+    }
 
 
 def _find_row(rows: Iterable[pb.RouteEntry], route: str) -> pb.RouteEntry:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
+from router.decision import HopState
 from smtp_edge.admin import outage_words
 from smtp_edge.admin.client.outages import DAY_S, HOST, LINK, Logbooks, compute_availability, list_observed
 from smtp_edge.core.queue.logbook import Kind
@@ -69,6 +70,8 @@ def _convert_outage(outage: pb.Outage) -> Json:
         "at": outage.since_unix_s,
         "until": outage.until_unix_s,
         "proven_until": outage.until_unix_s - outage.untested_s,
+        "parts": _list_parts(outage),
+        "has_hung": any(fault.state == HopState.HANGING for fault in outage.faults),
         "link_from": ", ".join(outage.seen_by) if outage.kind == LINK else "",
         "summary": outage_words.summarise(outage),
         "ongoing": outage.ongoing,
@@ -81,6 +84,12 @@ def _convert_outage(outage: pb.Outage) -> Json:
         "witnesses": outage_words.describe_witnesses(outage),
         "mail": [],
     }
+
+
+def _list_parts(outage: pb.Outage) -> list[tuple[float, float]]:
+    """Return the periods of an entry without the times between them, in which its subject worked."""
+    bounds_s = outage.parts_unix_s or [outage.since_unix_s, outage.until_unix_s - outage.untested_s]
+    return list(zip(bounds_s[::2], bounds_s[1::2], strict=True))
 
 
 def _convert_mail(outage: pb.Outage) -> Json:

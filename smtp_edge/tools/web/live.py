@@ -107,8 +107,9 @@ class LivePage:
         page = build_page(sample, self._rates.read())
         for finding in page["findings"]:
             finding["help"] = self._entries.get(finding["cause"], "")
+        stopped = {route for finding in sample.findings for route in finding.routes}
         self._sample = sample
-        self.page = {**page, **self._outages, "routes": list_routes(page["classes"]), "error": ""}
+        self.page = {**page, **self._outages, "routes": list_routes(page["classes"], stopped), "error": ""}
 
 
 def _read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:

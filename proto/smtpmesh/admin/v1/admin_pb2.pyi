@@ -2036,6 +2036,7 @@ class QueuedDelivery(_message.Message):
     PRIORITY_FIELD_NUMBER: _builtins.int
     ABOUT_FIELD_NUMBER: _builtins.int
     BLOCKED_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     copy: _builtins.int
     class_id: _builtins.str
@@ -2063,6 +2064,8 @@ class QueuedDelivery(_message.Message):
     """what the last refusal of a waiting delivery was about, such as "account"; empty: not known"""
     blocked: _builtins.bool
     """it is not attempted until `reason` has gone, whatever next_attempt_at says"""
+    cause: _builtins.str
+    """the hosts for which it waits, with their faults; for people; empty: `reason` says all"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2090,10 +2093,11 @@ class QueuedDelivery(_message.Message):
         priority: _builtins.str = ...,
         about: _builtins.str = ...,
         blocked: _builtins.bool = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2312,11 +2316,14 @@ class DeliveryReason(_message.Message):
     ROUTE_FIELD_NUMBER: _builtins.int
     NEEDS_FIELD_NUMBER: _builtins.int
     ROUTED_BY_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     answer: _builtins.str
     """the reason, in one sentence"""
     next: _builtins.str
     """what happens next, and when"""
+    late: _builtins.str
+    """why a finished delivery had to wait; empty: no fault or limit was recorded"""
     site: _builtins.str
     """for direct delivery, as in NextHop"""
     @_builtins.property
@@ -2342,11 +2349,12 @@ class DeliveryReason(_message.Message):
         route: Global___RouteEntry | None = ...,
         needs: _abc.Iterable[Global___HopNeed] | None = ...,
         routed_by: _abc.Iterable[_builtins.str] | None = ...,
+        late: _builtins.str = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delivery", b"delivery", "route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "delivery", b"delivery", "needs", b"needs", "next", b"next", "route", b"route", "routed_by", b"routed_by", "site", b"site"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "delivery", b"delivery", "late", b"late", "needs", b"needs", "next", b"next", "route", b"route", "routed_by", b"routed_by", "site", b"site"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2977,6 +2985,7 @@ class MailOutcome(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     UNVERIFIED_FIELD_NUMBER: _builtins.int
     MAY_BE_LOST_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """waiting, held, delivered, complained, bounced, bounced-later, removed, refused,"""
     next_hop: _builtins.str
@@ -2998,6 +3007,8 @@ class MailOutcome(_message.Message):
     """that report came by mail, so anybody may have sent it"""
     may_be_lost: _builtins.bool
     """the exit accepted the mail in a period in which it lost canaries"""
+    cause: _builtins.str
+    """why the mail waits or was late, as in QueuedDelivery"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """passed (to another node), expanded (by a list or an alias)"""
@@ -3017,10 +3028,11 @@ class MailOutcome(_message.Message):
         report: _builtins.str = ...,
         unverified: _builtins.bool = ...,
         may_be_lost: _builtins.bool = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3785,6 +3797,7 @@ class Outage(_message.Message):
     UNTESTED_S_FIELD_NUMBER: _builtins.int
     STOPPED_UNIX_S_FIELD_NUMBER: _builtins.int
     WAITING_MAX_FIELD_NUMBER: _builtins.int
+    PARTS_UNIX_S_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     """host:NAME or node:NAME; empty for the kind unobserved"""
     kind: _builtins.str
@@ -3831,6 +3844,10 @@ class Outage(_message.Message):
     def stopped_unix_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """the first and last moment at which mail had no way out because of it, if any"""
 
+    @_builtins.property
+    def parts_unix_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """the start and the end of each period in which a node saw the fault"""
+
     def __init__(
         self,
         *,
@@ -3852,10 +3869,11 @@ class Outage(_message.Message):
         untested_s: _builtins.float = ...,
         stopped_unix_s: _abc.Iterable[_builtins.float] | None = ...,
         waiting_max: _builtins.int = ...,
+        parts_unix_s: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "parts_unix_s", b"parts_unix_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4011,6 +4029,7 @@ class Sighting(_message.Message):
     UNHEARD_FIELD_NUMBER: _builtins.int
     STOPPED_UNIX_S_FIELD_NUMBER: _builtins.int
     WAITING_MAX_FIELD_NUMBER: _builtins.int
+    PAUSES_UNIX_S_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     kind: _builtins.str
     """watched, or as in Outage"""
@@ -4038,6 +4057,10 @@ class Sighting(_message.Message):
 
     @_builtins.property
     def stopped_unix_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
+    @_builtins.property
+    def pauses_unix_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """the start and the end of each interruption, as far as they are recorded"""
+
     def __init__(
         self,
         *,
@@ -4057,10 +4080,11 @@ class Sighting(_message.Message):
         unheard: _abc.Iterable[_builtins.str] | None = ...,
         stopped_unix_s: _abc.Iterable[_builtins.float] | None = ...,
         waiting_max: _builtins.int = ...,
+        pauses_unix_s: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "is_compared", b"is_compared", "kind", b"kind", "ongoing", b"ongoing", "own_since_unix_s", b"own_since_unix_s", "paused_s", b"paused_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "unheard", b"unheard", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "is_compared", b"is_compared", "kind", b"kind", "ongoing", b"ongoing", "own_since_unix_s", b"own_since_unix_s", "paused_s", b"paused_s", "pauses_unix_s", b"pauses_unix_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "unheard", b"unheard", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -875,6 +875,8 @@ class LinkPayload(_message.Message):
     TAKEN_FIELD_NUMBER: _builtins.int
     HANG_FIELD_NUMBER: _builtins.int
     AWAITS_LARGE_MAIL_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
+    PACE_FIELD_NUMBER: _builtins.int
     CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
@@ -898,6 +900,10 @@ class LinkPayload(_message.Message):
     """the least part of its routes' mail that a smart host gets, in millionths"""
     awaits_large_mail: _builtins.bool
     """the smart host has been busy with a large message of the origin for some seconds"""
+    fault: _builtins.str
+    """why the smart host takes no mail from the origin; for people"""
+    pace: _builtins.str
+    """the rate that limits the smart host; for people"""
     capacity_proven: _builtins.bool
     """the link has been full lately, so that its capacity is measured"""
     more_classes: _builtins.bytes
@@ -949,13 +955,15 @@ class LinkPayload(_message.Message):
         taken: Global___TakenConnectionsPayload | None = ...,
         hang: Global___HangReportPayload | None = ...,
         awaits_large_mail: _builtins.bool = ...,
+        fault: _builtins.str = ...,
+        pace: _builtins.str = ...,
         capacity_proven: _builtins.bool = ...,
         more_classes: _builtins.bytes = ...,
         counts: Global___AttemptCountsPayload | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

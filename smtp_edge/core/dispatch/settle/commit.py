@@ -314,10 +314,13 @@ class ClaimCommitter:
         # A hop has recovered since the router was asked, and that wake-up has missed this delivery.
         if self._woken_at.get(claim.delivery.class_id, -math.inf) >= asked_at:
             pause_s = 0.0
+        faults = context.find_cause(waiting, blocked)
+        context.note_cause(waiting, answer.reason, faults)
         parking = plan_parking(
             claim,
             answer.reason or "no next hop",
             cause=blocked.cause,
+            faults=faults,
             for_good=answer.status if answer.for_good else "",
             notes=waiting.notes,
             next_attempt_at=at + timedelta(seconds=pause_s),

@@ -18,7 +18,7 @@ const lookOf = link => (link.is_stale ? "stale-link" : link.fault ? `failed ${li
   : link.mps ? "flow" : link.is_path ? "next" : "idle");
 
 export function showGraph(cluster, graph, query, memory) {
-  const chosen = query.route ?? cluster.routes[0];
+  const chosen = query.route ?? graph?.route ?? cluster.routes[0];
   const onchange = event => go("overview", { route: event.target.value });
   const choice = chosen && h("form", h("label.inline", "Route", h("select", { onchange },
     [...new Set([...cluster.routes, chosen])].map(
@@ -45,7 +45,7 @@ function showContent(relays, graph, memory) {
       h("div.members",
         h("div.member.headings", { "aria-hidden": "true" },
           h("span.own", "Nodes"), h("span.exits", "Links: connects · reliability"), h("span.peers", "Links to other nodes")),
-        relays.map(relay => showMember(relay, byNode.get(relay.name) ?? [], memory))),
+        relays.map(relay => showMember(relay, graph.waiting[relay.name] ?? 0, byNode.get(relay.name) ?? [], memory))),
       h("div.tiers", graph.tiers.map((tier, index) => showTier(tier, index, links)))),
     h("div.panel", selected && showPanel(selected, graph, memory)),
     showLegend(isDense, graph.links.length - links.length, memory));
@@ -85,7 +85,7 @@ function showDetours(detours) {
     h("div.detours", lines, folded.length > 0 && h("details", h("summary", `${folded.length} more`), folded));
 }
 
-function showMember({ name, status, waiting, clients_mps: mps }, links, memory) {
+function showMember({ name, status, clients_mps: mps }, waiting, links, memory) {
   const isWell = status.tone === "good";
   const load = waiting > mps ? `${number(waiting)} waiting` : `accepts ${number(mps)}/s`; // less is just being sent
   const labels = toRelay => links.filter(link => link.to_relay === toRelay).map(link => showLabel(link, memory));

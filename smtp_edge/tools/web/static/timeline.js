@@ -14,6 +14,14 @@ const LOOKS = {
 export const lookOf = ({ harm, link_from: from, kind }) =>
   (harm === "stopped" ? "stopped" : from ? "link" : { info: "ordered", dim: "unknown" }[kind] ?? "failed");
 
+/** Return the periods of an outage in which it stopped mail. The times between its faults are left out. */
+function listStops({ parts, stopped }) {
+  if (!stopped.length) return [];
+  const [first, last] = stopped;
+  const stops = parts.map(([from, to]) => [Math.max(from, first), Math.min(to, last)]).filter(([from, to]) => from <= to);
+  return parts.length > 1 && stops.length ? stops : [stopped];
+}
+
 /** The bars begin with the first record in the range. `select(outage)` is called for a click on a mark. */
 export function showTimeline({ bars, outages, until }, select) {
   if (!bars.length) return card("Timeline", "", empty("No node has records of this time."));
@@ -25,8 +33,8 @@ export function showTimeline({ bars, outages, until }, select) {
   };
   const mark = it => h("g", { onclick: () => select(it) },
     h("title", `${time(it.at)}: ${sentence(it.summary)}; ${it.effect}`),
-    h("rect", { class: lookOf({ ...it, harm: "" }), ...place(it.at, it.proven_until, MARK_MIN) }),
-    it.stopped.length > 0 && h("rect.stopped", place(...it.stopped, MARK_MIN)));
+    it.parts.map(part => h("rect", { class: lookOf({ ...it, harm: "" }), ...place(...part, MARK_MIN) })),
+    listStops(it).map(part => h("rect.stopped", place(...part, MARK_MIN))));
   const row = bar => {
     const own = outages.filter(it => it.name === bar.name && it.is_provider === bar.is_provider);
     const label = own.map(it => it.summary).join("; ") || `${bar.name} had no outage`;

@@ -216,3 +216,17 @@ async def test_a_period_that_cannot_be_is_refused(folder, since_s, until_s):
     }.items():
         with pytest.raises(CallError, match="a period must end after it begins"):
             await calls.answer(method, getattr(pb, f"{method}Request")(**fields))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "parts_s"),
+    [
+        ([".xx."], [10, 30]),
+        ([".x...xx."], [10, 20, 50, 70]),
+        ([".x...xx.", ".x...xx."], [10, 20, 50, 70]),
+        ([".x.........x."], [10, 20, 110, 120]),
+    ],
+)
+def test_a_joined_entry_keeps_the_times_of_its_faults(nodes, parts_s):
+    (outage,) = merge(*nodes).outages
+    assert [at_s - START_S for at_s in outage.parts_unix_s] == parts_s

@@ -3,7 +3,7 @@
 import { get, go } from "../api.js";
 import "../chart.js";
 import { h } from "../dom.js";
-import { bound, count, minute, number, period } from "../format.js";
+import { bound, count, minute, names, number, period, time } from "../format.js";
 import { card, empty, link, rangeTabs } from "../widgets.js";
 
 export const title = "Charts";
@@ -42,11 +42,14 @@ export function showCharts({ name, total, periods }, data, caption) {
   const mail = (first, last = first) =>
     ({ via: name, since: minute(starts[first]), until: minute(starts[last] + step - 1) });
   const slowMail = (first, last) => ({ ...mail(first, last), slower: periods[first].p95 > good && bounds[good] });
-  const showSlow = ([first, last]) =>
-    link(`Slow: ${period(starts[first], (last - first + 1) * step)}`, "search", slowMail(first, last));
+  const showSlow = ([first, last]) => {
+    const culprits = findCulprits(data, first, last);
+    const label = culprits.length && !culprits.includes(name) ? `Late mail while ${names(culprits)} failed` : "Slow";
+    return link(`${label}: ${period(starts[first], (last - first + 1) * step)}`, "search", slowMail(first, last));
+  };
 
   const outages = (data.outages ?? []).filter(it => (it.is_provider ? it.name === name && !it.link_from : !it.name));
-  const shades = outages.map(it => ({ since: it.at, until: it.proven_until, colour: `--${it.kind}` }));
+  const shades = outages.flatMap(it => it.parts.map(([since, until]) => ({ since, until, colour: `--${it.kind}` })));
   const shadeLegend = [...new Set(outages.map(it => it.kind))].map(kind => [SHADES[kind], `shade ${kind}`]);
   const during = n => outages.filter(it => it.at < starts[n] + step && it.until > starts[n]).map(it => it.text);
 
@@ -65,7 +68,8 @@ export function showCharts({ name, total, periods }, data, caption) {
     failed && count(failed, "failed attempt"),
     bounced && `${number(bounced)} bounced`,
   ].filter(Boolean).join(" · ");
-  const aside = [describe(total), findSlowRuns(periods, good).slice(-RUNS_MAX).map(showSlow)];
+  const hangs = outages.filter(it => it.has_hung).slice(0, RUNS_MAX).map(it => link(`Hung: ${time(it.at)}`, "outages"));
+  const aside = [describe(total), hangs, findSlowRuns(periods, good).slice(-RUNS_MAX).map(showSlow)];
   const page = !caption && name && link("Details", "provider", { name });
   return card(caption ?? NAMES.get(name) ?? name, [aside, page], h("div.plots",
     chart("Delay", [["p50", "c0"], ["p95", "c4"], ...shadeLegend], {
@@ -86,6 +90,17 @@ export function showCharts({ name, total, periods }, data, caption) {
       top: Math.max(2, 1.1 * most(it => it.failed + it.bounced)),
       query: n => ({ ...mail(n), ...(periods[n].failed ? { failed: "yes" } : { status: "bounced" }) }),
     })));
+}
+
+/**
+ * Name the providers that failed in a run of periods. A delay counts for the provider that delivers the mail in the end,
+ * which may be a quick spare. Failed attempts count only without any outage, because a few are normal.
+ */
+function findCulprits({ providers, outages = [], starts_s: starts, step_s: step }, first, last) {
+  const overlaps = ([since, until]) => since < starts[last] + step && until >= starts[first];
+  const out = outages.filter(it => it.is_provider && it.kind !== "info" && it.parts.some(overlaps));
+  const failing = providers.filter(it => it.periods.slice(first, last + 1).some(({ failed }) => failed > 0));
+  return [...new Set((out.length ? out : failing).map(it => it.name))];
 }
 
 /** Return the first and last index of each run of periods whose p95 is at least two buckets above the bucket `good`. */

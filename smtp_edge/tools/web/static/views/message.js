@@ -72,7 +72,8 @@ function showWait(cluster, why) {
       needs.length > 0 && table(needs, need => need.hop, [
         ["Next hop", need => need.label || need.hop, "name tight"],
         ["Needs", need => prose(need.need), "text"],
-      ]))));
+      ]))),
+    why.deliveries_omitted > 0 && h("footer", `Not shown: ${count(why.deliveries_omitted, "more delivery", "more deliveries")}.`));
 }
 
 /** List what has become of each group of recipients, unless they all had one fate. */

@@ -60,9 +60,9 @@ function showList({ cluster, query, data, memory }) {
   ];
 }
 
-function showReason({ state, reason, last_reply: reply, about, attempts, blocked }) {
+function showReason({ state, cause, reason, last_reply: reply, about, attempts, blocked }) {
   if (state === "held") return ["It is held until it is released.", detail(reply)];
-  const text = (state === "deferred" && !blocked && reply) || reason;
+  const text = cause || (state === "deferred" && !blocked && reply) || reason;
   const reading = about && about !== "unknown" && `the last reply was about the ${about}`;
   const notes = [attempts > 0 && count(attempts, "attempt"), reading];
   return [text || "It waits for its turn.", detail(notes.filter(Boolean).join("; "))];

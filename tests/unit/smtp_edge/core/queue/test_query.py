@@ -145,7 +145,7 @@ def test_each_recipient_counts_with_its_own_reason() -> None:
     counts = summarise(counted)
     assert counts.volumes == {"delivered": 1, "bounced": 2, "deferred": 1}
     assert counts.rankings["bounce_reasons"] == {"550 5.1.1 ... is unknown, id ...": 2}
-    assert counts.rankings["deferral_reasons"] == {"451 later": 1}
+    assert counts.rankings["deferral_reasons"] == {"a said: 451 later": 1}
 
 
 def test_rare_addresses_are_dropped_but_their_domains_are_counted() -> None:

@@ -71,3 +71,13 @@ def test_direct_delivery_is_one_route_that_a_dead_domain_does_not_stop():
     flows = [f"a {name} {name}" for name in list(states)[1:]]
     (link,) = build({"a": rows}, flows, route=list_routes(["delivery-events", *states])[0])["links"]
     assert (link["to"], link["state"], link["mps"]) == ("MX hosts", "up", 4.0)
+
+
+def test_a_route_without_a_way_out_is_shown_first():
+    assert list_routes(["default", "news", "shop"], {"shop"}) == ["shop", "default", "news"]
+
+
+def test_a_graph_counts_only_the_waiting_mail_of_its_route():
+    queue = pb.GetQueueResponse(classes=[pb.ClassBacklog(class_id="shop", count=7)])
+    sample = Sample(0.0, "a", [], [], {"a": NodeState(pb.GetStatusResponse(), queue, pb.GetRoutesResponse())})
+    assert [build_graph(sample, {}, [], route)["waiting"] for route in ("default", "shop")] == [{"a": 0}, {"a": 7}]

@@ -400,3 +400,23 @@ def test_a_bounce_quotes_the_objections_of_other_hosts() -> None:
     (report,) = settle(replace(first, delivery=first.delivery.but(wait=wait)), refused).reports
     assert b"b said: 554 odd header" in report.entry.data.inline
     assert b"no such user" in report.entry.data.inline
+
+
+def test_the_sender_is_not_told_the_faults_of_hosts() -> None:
+    faults = "secret refuses the login: 535 5.7.8 secret"
+    waiting = claim()
+    for at in (AT, waiting.entry.expires_at):
+        done = plan_parking(
+            waiting,
+            "hold: no path",
+            faults=faults,
+            for_good="",
+            notes=(),
+            next_attempt_at=at,
+            reporting=REPORTING,
+            at=at,
+        )
+        assert done.wait is not None
+        assert "secret" not in repr((done.reply, done.told))
+        waiting = replace(waiting, delivery=replace(waiting.delivery, wait=done.wait))
+    assert "no server that takes this mail can be reached" in str(done.told[0].reply)

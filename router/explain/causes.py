@@ -1,0 +1,172 @@
+"""Words the cause of a wait: the hosts that a delivery may use, each with its fault.
+
+An example is `main refuses the login: 535 5.7.8 Wrong password`. The commands, the log, the history and the console all
+show this text. Programs read the router's `Obstacle` instead, and senders get `smtp_edge.core.dispatch.dsn.obstacles`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from gossip.linkstate import LinkState, LinkStatus, NodeRecord, Snapshot
+from router.choice.class_views import ClassViews
+from router.decision import MX, PEER, Hop, HopKind
+from router.links.adjacency import Adjacency
+from router.links.fault_words import describe_drain, describe_fault, describe_hang, describe_pace
+from router.links.measured_link import MeasuredLink
+from router.refusals.suspensions import Suspensions
+from router.waiting import AND, Question, WaitReason, name_host
+
+ABOUT_HOSTS = frozenset(
+    {
+        WaitReason.NO_PATH,
+        WaitReason.NO_SLOT,
+        WaitReason.NO_CREDIT,
+        WaitReason.BACKING_OFF,
+        WaitReason.PIN_DOWN,
+        WaitReason.OVER_RATE,
+        WaitReason.OVER_QUOTA,
+        WaitReason.EVERY_PATH_BACK,
+        WaitReason.TOO_MANY_HOPS,
+        WaitReason.EXITS_REFUSE,
+    }
+)
+"""The reasons for waiting behind which there may be faults of hosts. Any other reason says all itself."""
+HOSTS_MAX = 4
+"""Most hosts that one cause names."""
+KEPT_S = 0.5
+"""A cause is reused for this long, because thousands of deliveries may wait for it."""
+
+
+class Elsewhere:
+    """The smart hosts that the other nodes advertise in one state of the gossip database."""
+
+    def __init__(self, snapshot: Snapshot, node_id: str) -> None:
+        self.snapshot = snapshot
+        self.users: dict[str, list[tuple[NodeRecord, LinkState]]] = {}
+        """The nodes that use each host, with their links, by hop id."""
+        self.hosts: dict[str, set[str]] = {}
+        """The hop ids of each route's hosts, which need not be those that the route has here."""
+        others = (node for node in snapshot.nodes if node.node_id != node_id and not node.info.no_transit)
+        for node in others:
+            for link in node.links:
+                if link.hop.startswith(HopKind.SMART_HOST):
+                    self._add(node, link)
+
+    def _add(self, node: NodeRecord, link: LinkState) -> None:
+        self.users.setdefault(link.hop, []).append((node, link))
+        for route in link.classes:
+            self.hosts.setdefault(route, set()).add(link.hop)
+
+
+@dataclass(slots=True)
+class Causes:
+    """Finds the faults of hosts in a node's own links, and in those that other nodes advertise."""
+
+    node_id: str
+    views: ClassViews
+    adjacency: Adjacency
+    suspensions: Suspensions
+    _known: dict[Question, str] = field(default_factory=dict)
+    _known_until: float = 0.0
+    _elsewhere: Elsewhere | None = None
+
+    def describe_wait(self, question: Question, now: float) -> str:
+        """Return the cause of a wait, or an empty string if no host has a known fault or limit."""
+        if question.reason not in ABOUT_HOSTS:
+            return ""
+        if now >= self._known_until:
+            self._known.clear()
+            self._known_until = now + KEPT_S
+        if not self._known.get(question):
+            self._known[question] = self._join_faults(question, now)
+        return self._known[question]
+
+    def _read_elsewhere(self) -> Elsewhere:
+        if self._elsewhere is None or self._elsewhere.snapshot is not self.views.snapshot:
+            self._elsewhere = Elsewhere(self.views.snapshot, self.node_id)
+        return self._elsewhere
+
+    def _list_hosts(self, class_id: str) -> list[str]:
+        """Return the ids of the exits of a class: first this node's own, and then those of other nodes."""
+        destination = self.views.get_class(class_id)
+        further = self._read_elsewhere().hosts.get(destination.served_as, ()) if destination.policy.transit else ()
+        return list(dict.fromkeys([*destination.exits, *destination.fallbacks, *sorted(further)]))
+
+    def _join_faults(self, question: Question, now: float) -> str:
+        pin = None if question.named else self.views.pins.get(question.class_id)
+        hop_ids = [pin.hop.id] if pin is not None else question.named or self._list_hosts(question.class_id)
+        hops = list(map(Hop.parse, hop_ids))
+        faults = list(filter(None, (self._describe_host(hop, question, now) for hop in hops)))
+        if not faults:
+            return ""
+        parts = faults[:HOSTS_MAX]
+        if len(faults) > HOSTS_MAX:
+            parts.append(f"{len(faults) - HOSTS_MAX} more")
+        if pin is not None:
+            parts.append("the route is pinned to that host")
+        elif len(faults) < len(hops):
+            parts.append(_describe_rest(question))
+        return AND.join(parts)
+
+    def _describe_host(self, hop: Hop, question: Question, now: float) -> str:
+        """Return a host's name with its fault, or an empty string."""
+        if hop.kind is PEER:
+            return ""
+        link = self.adjacency.get(hop)
+        if hop in self.views.set_aside:
+            fault = "is set aside, because its canaries do not arrive"
+        elif link is not None and not link.is_on_standby:
+            fault = self._describe_own(link, question, now)
+        else:
+            fault = "" if hop.kind is MX else self._describe_elsewhere(hop, question)
+        return fault and f"{name_host(hop.id)} {fault}"
+
+    def _describe_own(self, link: MeasuredLink, question: Question, now: float) -> str:
+        if fault := describe_fault(link):
+            return fault
+        if run := self.suspensions.find(link.hop, question.class_id):
+            return f"refuses mail: {run.cause}"
+        if refusal := self.suspensions.find_account_refusal(link.hop, question.class_id):
+            return f"refuses mail: {refusal}"
+        return describe_pace(link, now) if question.reason.awaits_turn else ""
+
+    def _describe_elsewhere(self, hop: Hop, question: Question) -> str:
+        """Return the fault of a smart host that only other nodes use, unless it works at one of them."""
+        users = self._read_elsewhere().users.get(hop.id, ())
+        faults = [self._describe_at(node, link, question) for node, link in users]
+        return faults[0] if faults and all(faults) else ""
+
+    def _describe_at(self, node: NodeRecord, link: LinkState, question: Question) -> str:
+        """Return why a smart host takes no mail through one other node, or an empty string."""
+        name = node.info.name
+        if fault := _read_advertised(link, question):
+            return f"(at node {name}) {fault}"
+        if node.info.draining:
+            return f"is at node {name}, which is drained"
+        to_node = self.adjacency.get(Hop(PEER, node.node_id))
+        is_cut_off = to_node is not None and to_node.breaker.fault and not question.reason.awaits_turn
+        return f"is at node {name}, which cannot be reached" if is_cut_off else ""
+
+
+def _describe_rest(question: Question) -> str:
+    """Say why a delivery does not leave by those of its hosts that have no fault."""
+    if question.reason is WaitReason.EXITS_REFUSE:  # these words quote a refusal of this sender or message
+        return question.words.removeprefix("hold: refused: ").replace("host:", "", 1)
+    return "it waits for its turn" if question.reason.awaits_turn else "no other host takes this message now"
+
+
+def _read_advertised(link: LinkState, question: Question) -> str:
+    """Return the fault of another node's link. Earlier releases advertise only its state."""
+    if link.fault:
+        return link.fault
+    if link.status is LinkStatus.DOWN:
+        return "is down"
+    if link.status is LinkStatus.DRAINING:
+        return describe_drain(Hop.parse(link.hop).name)
+    if link.hang is not None and (link.hang.is_ejected or link.hang.is_witness):
+        return describe_hang(link.hang.step)
+    for refusal in link.refusals:
+        if refusal.class_id == question.class_id:
+            return f"refuses mail: {refusal.reply}"
+    return link.pace if question.reason.awaits_turn else ""

@@ -1,0 +1,59 @@
+"""Words why a link takes no mail, or only little. Each text continues a sentence that begins with the host's name.
+
+A node uses these texts for its own waiting mail, and advertises them for the mail that waits at other nodes. They have
+no times or counts, so that they stay the same while a fault lasts. They are only shown, and never to senders.
+"""
+
+from __future__ import annotations
+
+import re
+
+from router.decision import HopState
+from router.links.measured_link import MeasuredLink
+
+_COUNT = re.compile(r"^\d+ failures in a row, the last: ")
+_STEPS = {"AUTH": "refuses the login", "STARTTLS": "fails the TLS handshake", "TLS": "fails the TLS handshake"}
+"""The words for a session that has failed at one of these steps."""
+
+
+def describe_fault(link: MeasuredLink) -> str:
+    """Say why a link takes no mail, such as `refuses the login: 535 ...`. The text is empty if it takes mail."""
+    breaker = link.breaker
+    if breaker.state is HopState.DRAINING:
+        return describe_drain(link.hop.name)
+    if breaker.fault:
+        return _describe_sessions(breaker.failed_as, _COUNT.sub("", breaker.fault))
+    if link.hangs.is_ejected or link.is_silent:
+        return describe_hang(link.hangs.step)
+    if link.limiter is not None and link.limiter.is_used_up:
+        lacks = (quota.explain_lack() for quota in link.limiter.quotas if quota.is_used_up())
+        return f"is at its limit: {next(lacks, link.limiter.reply)}"
+    return ""
+
+
+def describe_pace(link: MeasuredLink, now: float) -> str:
+    """Name the configured or learned rate that limits a link. The text is empty if none does."""
+    limiter = link.limiter
+    if limiter is None:
+        return ""
+    if not link.is_paced(now) and link.capacity_mps(now) < limiter.rate_mps:
+        return ""
+    slowest = min((pace.limit for pace in limiter.paces), key=lambda limit: limit.count / limit.period_s, default=None)
+    if slowest is not None and slowest.count / slowest.period_s <= limiter.rate_mps:
+        return f"is at its limit: its configured rate is {slowest}"
+    return f"throttles mail: {limiter.reply}" if limiter.reply else "throttles mail"
+
+
+def describe_drain(name: str) -> str:
+    return f"is drained, until `smtpmesh host undrain {name}`"
+
+
+def describe_hang(step: str) -> str:
+    return f"does not answer in time: mail hangs at {step}"
+
+
+def _describe_sessions(state: HopState, reason: str) -> str:
+    if state is not HopState.REFUSING:
+        return f"is down: {reason}"
+    step, _, rest = reason.partition(": ")
+    return f"{_STEPS[step]}: {rest}" if step in _STEPS else f"refuses sessions: {reason}"

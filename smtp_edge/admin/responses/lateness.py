@@ -1,0 +1,50 @@
+"""Reads from a message's history why a delivery that has ended was late. This module does no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from router.waiting import describe_failure, name_host
+from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
+from smtp_edge.core.queue.query import COPIES_MAX
+from smtp_edge.core.queue.tally import FAILED_ATTEMPT
+
+CAUSES_MAX = 3
+"""Only the last causes are named. The history has them all."""
+
+
+def explain_lateness(delivery: QueuedDelivery, notes: Sequence[HistoryNote], deliveries_count: int) -> str:
+    """Return the faults and limits that a finished delivery has met, or an empty string if none is recorded.
+
+    Lines of history do not name their delivery. So if the message has several, only the causes that name the delivery's
+    last host count, and none for a large list.
+    """
+    if deliveries_count > COPIES_MAX:
+        return ""
+    causes = _list_causes(_cut_at_end(delivery, notes))
+    if deliveries_count > 1:
+        host = re.compile(rf"(?:^|; and ){re.escape(name_host(delivery.last_hop))} ")
+        causes = list(filter(host.search, causes))
+    return "; then ".join(causes[-CAUSES_MAX:])
+
+
+def _cut_at_end(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Sequence[HistoryNote]:
+    """Return the lines before the attempt that has ended a delivery."""
+    ending = delivery.last_hop, delivery.wait.reply
+    ends = [number for number, note in enumerate(notes) if (note.hop, note.reply) == ending]
+    return notes[: ends[-1]] if ends else notes
+
+
+def _list_causes(notes: Sequence[HistoryNote]) -> list[str]:
+    """Return the different causes in order. An attempt without a reply counts only if nothing tells more."""
+    waits = " ".join(note.cause for note in notes).strip()
+    causes = []
+    for note in notes:
+        is_failure = note.event == FAILED_ATTEMPT and note.hop
+        is_told = waits and note.reply in waits
+        if note.cause:
+            causes.append(note.cause)
+        elif is_failure and not is_told:
+            causes.append(describe_failure(note.hop, note.reply or note.detail))
+    return list(dict.fromkeys(causes))
