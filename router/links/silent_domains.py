@@ -42,6 +42,8 @@ class SilentDomains:
 
     hangs: dict[str, DomainHang] = field(default_factory=dict)
     """To be read only."""
+    _recovered_at: dict[str, float] = field(default_factory=dict)
+    """When each domain that was lately silent has got a reply again."""
 
     def find(self, domains: str) -> DomainHang | None:
         """Return the hang of a domain if that is silent, and otherwise None."""
@@ -56,6 +58,10 @@ class SilentDomains:
         """Return True if mail for a domain was unanswered at some time, and has got no reply since."""
         hang = self.hangs.get(_normalize(domains))
         return hang is not None and hang.since <= at
+
+    def has_recovered_since(self, domains: str, at: float) -> bool:
+        """Return True if the silence of a domain has ended after some time."""
+        return self._recovered_at.get(_normalize(domains), -math.inf) > at
 
     def note_unanswered(self, domains: str, message: str, began: float, now: float) -> None:
         """Count an unanswered message. The gaps between the tests of its domain grow as for a mute host."""
@@ -73,9 +79,13 @@ class SilentDomains:
             hang.tested_at = now
             hang.test_at = now + GAP_MAX_S
 
-    def note_end(self, domains: str) -> None:
+    def note_end(self, domains: str, now: float) -> None:
         """Record that an attempt has ended otherwise than in silence."""
-        self.hangs.pop(_normalize(domains), None)
+        name = _normalize(domains)
+        hang = self.hangs.pop(name, None)
+        if hang is not None and hang.is_silent:
+            self._recovered_at = {other: at for other, at in self._recovered_at.items() if now - at < KEPT_S}
+            self._recovered_at[name] = now
 
     def forget_old(self, now: float) -> None:
         self.hangs = {name: hang for name, hang in self.hangs.items() if now - hang.seen_at < KEPT_S}

@@ -108,3 +108,15 @@ def test_the_end_of_a_hang_is_noticed_although_all_mail_waits_in_dead_sessions(m
     mesh.hang("main", "rcpt", until=mesh.now + 30, delay_s=900)
     send(mesh, "r@d{}.test", 8, 3)
     assert mesh.run(20).delivered == 8
+
+
+@pytest.mark.slow
+def test_mail_leaves_its_dead_sessions_when_a_silent_domain_answers_again():
+    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+        mesh.host("main")
+        mesh.relay("a", ["main"])
+        mesh.hang("main", "rcpt", recipient="*@dead.test", delay_s=1e6, until=60)
+        mesh.load("a", 0.2, until=80, even=True)
+        for at in (12, 18, 24, 70):
+            mesh.send("a", "ann@dead.test", at=at)
+        assert mesh.run(85).queued == 0
