@@ -7,8 +7,8 @@ from tests.laws.laws import LAWS, check
 pytestmark = pytest.mark.slow
 
 SEEDS = {
-    "provider": (2, 3, 7, 99, 325, 1006, 1015),
-    "node": (2, 3, 7, 55, 3005),
+    "provider": (2, 3, 7, 99, 325, 1006, 1015, 4027),
+    "node": (2, 3, 7, 55, 3005, 4031),
     "mail": (2, 3, 7, 13, 1004, 1016, 3020),
     "fault": (2, 9, 22),
     "waiting": (2005, 2008),
