@@ -82,6 +82,12 @@ class Causes:
             self._known[question] = self._join_faults(question, now)
         return self._known[question]
 
+    def describe_hosts(self, class_id: str, now: float, named: tuple[Hop, ...] = ()) -> dict[str, str]:
+        """Return the `named` hops, or else all hosts of a class, by id, each with its fault or an empty string."""
+        question = Question(class_id, WaitReason.NO_PATH, "")
+        hops = named or map(Hop.parse, self._list_hosts(class_id))
+        return {hop.id: self._describe_host(hop, question, now) for hop in hops}
+
     def _read_elsewhere(self) -> Elsewhere:
         if self._elsewhere is None or self._elsewhere.snapshot is not self.views.snapshot:
             self._elsewhere = Elsewhere(self.views.snapshot, self.node_id)
@@ -161,7 +167,7 @@ def _read_advertised(link: LinkState, question: Question) -> str:
     if link.fault:
         return link.fault
     if link.status is LinkStatus.DOWN:
-        return "is down"
+        return "is down, or refuses the session or the login"
     if link.status is LinkStatus.DRAINING:
         return describe_drain(Hop.parse(link.hop).name)
     if link.hang is not None and (link.hang.is_ejected or link.hang.is_witness):

@@ -49,6 +49,9 @@ _RULE = re.compile(rf"(?:^|(?<=^no next hop has accepted it: ))(?:(?:{'|'.join(R
 _HOP_ID = re.compile(r"(?<![\w.-])(?:host|peer):\w+")
 _REPLY = re.compile(r"(?:^|(?<=: ))[245]\d\d[ -].*", re.DOTALL)
 """Matches a remote server's reply, which runs to the end of a reason."""
+_AT_NODE = re.compile(r" \(at node [^)]*\)")
+THEN = "; then "
+"""Separates the successive causes of a delay."""
 ESTIMATE_MIN_MPS = 1.0
 """A lower rate gives no estimate: it is an average over 1.5 seconds, in which a single message makes it 0.67."""
 SAMPLES_MEASURED = 10
@@ -119,6 +122,15 @@ def reword_found(message: pb.FoundMessage) -> None:
         outcome.cause = reword_routing(outcome.cause)
     for event in message.timeline:
         reword_note(event)
+
+
+def join_causes(texts: Iterable[str]) -> str:
+    """Join the causes that a message has met at successive nodes. A fault that several have seen is named once."""
+    causes: dict[str, str] = {}
+    for text in filter(None, texts):
+        for cause in text.split(THEN):
+            causes.setdefault(_AT_NODE.sub("", cause), cause)
+    return THEN.join(causes.values())
 
 
 def is_measured(link: pb.NextHop | pb.Link) -> bool:

@@ -126,5 +126,6 @@ def _show(context: Context, mail: StuckMail) -> tuple[Cause, str]:
         subject = Hop.parse(mail.awaited).name
     text = f"{mail.total} {words}, such as {mail.example.queue_id}: {mail.example.wait.describe()}"
     key = f"{mail.kind}/{mail.awaited}"
-    context.problems.show(cause, subject, text, level=CRITICAL if is_critical else None, key=key)
+    waiting = mail.total if cause is Cause.NAMED_HOSTS_OUT else 0
+    context.problems.show(cause, subject, text, level=CRITICAL if is_critical else None, key=key, waiting=waiting)
     return cause, key

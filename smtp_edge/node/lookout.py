@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from gossip.linkstate import NodeId, NodeInfo, Snapshot
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
@@ -13,8 +13,9 @@ from router.decision import PEER, Hop, HopKind, HopState
 from router.explain.evidence import Episode, Standing
 from router.policy import MX_VIA, split_class_id
 from router.refusals.suspensions import DIRECT_CLASSES
-from smtp_edge.base.monitoring.findings import Finding
+from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.control.judge import EFFECT_OF, HUNG_S
 from smtp_edge.core.queue.logbook import Kind, Sight, Topic
 from smtp_edge.node.evidence_exchange import EvidenceExchange
 from smtp_edge.node.hop_watch import OVERALL, HopWatch
@@ -34,6 +35,8 @@ SETTLE_S = 15.0
 """The time that members need to connect after a start. With less, a restart would be recorded as failures of others."""
 KINDS = {HopState.DRAINING: Kind.DRAIN, HopState.OUT_OF_QUOTA: Kind.QUOTA, HopState.SET_ASIDE: Kind.FAILURE}
 """The states of a smart host that take no mail, whatever this node's attempts have shown."""
+STOPPED_AFTER_S = {HopState.OUT_OF_QUOTA.value: 10.0, HopState.HANGING.value: HUNG_S}
+"""The states that can stop mail without a critical finding, each with the wait after which mail counts as stopped."""
 UNTESTED_MIN_S = 0.01
 """The least age of a failure that is not repeated all the time. The logbook takes 0 for one that is."""
 UNWATCHED = frozenset({HopState.UNKNOWN, HopState.STANDBY, HopState.DRAINING})
@@ -120,12 +123,54 @@ class Lookout:
         return untested in self._recorded.get(untested.trouble.proof.hop, ())
 
     def _add_waiting(self, seen: dict[Topic, Sight]) -> dict[Topic, Sight]:
-        """Add to each fault the mail that has no way out because of it, as the findings say."""
-        waiting = {finding.subject: finding.waiting for finding in self._findings() if finding.routes}
+        """Add to each fault the mail that has no way out because of it."""
+        stops = {finding.subject: finding for finding in self._findings() if _stops_mail(finding)}
         for topic, sight in seen.items():
-            if topic.kind != Kind.WATCHED:
-                seen[topic] = sight._replace(waiting=waiting.get(topic.subject.partition(":")[2], 0))
+            if topic.kind == Kind.WATCHED:
+                continue
+            waiting = 0
+            routes: Collection[str] = ()
+            if stop := stops.get(topic.subject.partition(":")[2]):
+                waiting = stop.waiting
+                routes = stop.routes
+            elif sight.state in STOPPED_AFTER_S and not sight.own_s:
+                routes = [route for route in sight.routes if self._is_closed(route)]
+                waiting = self._count_older(routes, STOPPED_AFTER_S[sight.state])
+            if routes:
+                waiting += self._count_elsewhere(topic.subject, routes)
+            seen[topic] = sight._replace(waiting=waiting)
         return seen
+
+    def _is_closed(self, route: str) -> bool:
+        """Return True if this node knows of each host of a route that it takes no mail."""
+        destination = self._node.engine.views.classes.get(route)
+        if destination is None:
+            return False
+        hosts = (self._hops.states.get(Hop.parse(hop_id)) for hop_id in (*destination.exits, *destination.fallbacks))
+        return all(states is not None and not states.get(route).state.takes_mail for states in hosts)
+
+    def _count_older(self, routes: Collection[str], age_s: float) -> int:
+        """Count the deliveries of those routes whose oldest one has waited for `age_s`."""
+        at = self._node.context.clock()
+        backlogs = (item for item in self._node.store.totals().classes if item.class_id in routes)
+        return sum(item.count for item in backlogs if (at - (item.oldest_at or at)).total_seconds() >= age_s)
+
+    def _count_elsewhere(self, hop_id: str, routes: Collection[str]) -> int:
+        """Count the mail of a host's stopped routes at the nodes that have no host for it, and so record no fault.
+
+        Only the first of the host's users counts it, because the figures of all nodes are added up.
+        """
+        running = [record for record in self.snapshot.nodes if record.node_id not in self.snapshot.away]
+        users = (record.node_id for record in running if any(link.hop == hop_id for link in record.links))
+        if next(users, None) != self._node.context.node_id:
+            return 0
+        count = 0
+        for record in running:
+            if hop_id not in record.info.accounts:
+                served = {route for link in record.links for route in link.classes}
+                waiting = (item for item in record.load.waiting if item.class_id in routes)
+                count += sum(item.count for item in waiting if split_class_id(item.class_id)[0] not in served)
+        return count
 
     def _see_hosts(self, now: float) -> Iterator[tuple[Topic, Sight]]:
         """Yield what this node knows of each smart host. A fault that it has only heard of is left to its witnesses."""
@@ -146,18 +191,21 @@ class Lookout:
                 yield Topic(hop.id, Kind.WATCHED), Sight()
 
     def _describe_failure(self, hop: Hop, now: float) -> Sight:
-        """Describe the latest failure of a smart host. One that is down is probed all the time."""
+        """Describe the latest failure of a smart host. One that is down or keeps mail hanging fails all the time."""
         episodes = self._recorded[hop]
         latest = max(episodes, key=lambda episode: episode.trouble.failed_at)
         trouble = latest.trouble
         classes = {episode.trouble.proof.class_id for episode in episodes}
         routes = {MX_VIA if name == DIRECT_CLASSES else split_class_id(name)[0] for name in classes}
+        link = self._node.engine.link(hop)
+        is_silent = trouble.state is HopState.HANGING and link is not None and link.is_silent
+        failed_at = now if is_silent and latest.is_awaited else trouble.failed_at
         return Sight(
             trouble.state.value,
             trouble.reason,
             routes=tuple(sorted(routes)) if all(classes) else self._list_routes(hop),
             age_s=now - latest.held_since,
-            untested_s=0.0 if trouble.state is HopState.DOWN else max(UNTESTED_MIN_S, now - trouble.failed_at),
+            untested_s=0.0 if trouble.state is HopState.DOWN else max(UNTESTED_MIN_S, now - failed_at),
             own_s=now - latest.since if latest.standing is Standing.OWN else 0.0,
         )
 
@@ -220,3 +268,9 @@ class Lookout:
         if now - since < SETTLE_S:
             return None
         return Kind.FAILURE, Sight(states.usual.state.value, states.usual.reason, age_s=now - since)
+
+
+def _stops_mail(finding: Finding) -> bool:
+    """Return True if a finding leaves a route, or the mail for which a table has named a host, without a way out."""
+    is_of_host = finding.cause in (Cause.NAMED_HOSTS_OUT, *EFFECT_OF[Cause.NAMED_HOSTS_OUT])
+    return bool(finding.routes or (is_of_host and finding.waiting))

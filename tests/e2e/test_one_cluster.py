@@ -236,7 +236,8 @@ def test_send_follows_a_message_to_the_next_node(folder: Path) -> None:
 
         def send_to(name: str) -> tuple[int, str]:
             result = ask(a, "send", f"{name}@example.org", "--wait")
-            assert "\nrelayed to peer:relay-b " in result.stdout
+            assert "\nrelayed to node relay-b " in result.stdout
+            assert "room=" not in result.stdout
             return result.exit_code, result.stdout.splitlines()[-1]
 
         with changed(b, "[admin]\n", '[admin]\npeers = "read"\n'):

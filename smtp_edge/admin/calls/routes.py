@@ -171,10 +171,14 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         node_id=node.identity.node_id,
         node_name=node.settings.node.name,
         database_root=snapshot.root,
-        classes=[convert_answer(answer, nodes) for answer in chosen],
+        classes=[convert_answer(answer, nodes, _list_faults(node, answer.class_id)) for answer in chosen],
         current_load=is_current,
         period_s=period_s,
     )
+
+
+def _list_faults(node: Node, class_id: str) -> list[str]:
+    return list(filter(None, node.engine.causes.describe_hosts(class_id, node.context.now()).values()))
 
 
 def _keep_own_hosts(node: Node, row: RouteRow) -> RouteRow:

@@ -362,7 +362,8 @@ def _assign_stops(outages: Iterable[pb.Outage]) -> None:
 def _explains_stop(later: pb.Outage, outage: pb.Outage, at_s: float) -> bool:
     """Return True if a moment at which the mail of an outage was stopped is in a later outage of the same routes."""
     is_within = later.since_unix_s - SAME_STOP_S <= at_s <= later.until_unix_s + SAME_STOP_S
-    concerns_all = not (later.routes and outage.routes)
+    # A host without routes gets its mail from a table or a sink, so no other host is known to share that mail.
+    concerns_all = later.subject == outage.subject or not all(it.subject.startswith(HOST) for it in (later, outage))
     return is_within and (concerns_all or not set(later.routes).isdisjoint(outage.routes))
 
 

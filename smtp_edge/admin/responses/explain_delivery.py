@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ from smtp_edge.admin.responses import convert
 from smtp_edge.admin.wording import describe_backlog, describe_overflow, reword_hold
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
-from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, QueuePosition
+from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
 from smtp_edge.core.dispatch.settle.settlement import FATES_MAX, label_fate
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.late_outcomes import FATE
@@ -70,6 +70,8 @@ class DeliveryContext:
     """Whether the delivery may use only the hops that somebody has named for it."""
     cause: str = ""
     """The hosts for which the delivery waits, with their faults."""
+    hosts: Mapping[str, str] = field(default_factory=dict)
+    """The hosts that the delivery may use at any node, by hop id, each with its fault or an empty string."""
 
     @property
     def expander(self) -> str:
@@ -128,8 +130,10 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
     answer, following = _explain(history, delivery, context)
     shown = convert.convert_delivery(Claim(history.entry, delivery, 0), context.position)
     shown.cause = context.cause
-    quotes_attempt = delivery.state is DeliveryState.DEFERRED and delivery.wait.reason in AFTER_ATTEMPT
-    if context.cause and not quotes_attempt:
+    if delivery.state is DeliveryState.DEFERRED and delivery.wait.reason in AFTER_ATTEMPT:
+        fault, separator, _ = context.cause.partition(EARLIER)
+        answer = fault + separator + answer if separator else answer
+    elif context.cause:
         answer = context.cause + _describe_refusal(delivery)
     fates = _describe_fates(history, delivery)
     if delivery.state is DeliveryState.RELAYED and fates:
@@ -142,7 +146,7 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.site = context.decision.site
         reason.route.CopyFrom(convert.convert_row(row))
         reason.routed_by.extend(context.routers)
-        reason.needs.extend(describe_need(candidate) for candidate in context.decision.candidates)
+        reason.needs.extend(_list_needs(context.decision, context))
         if context.has_named_hops:
             reason.next += "; it may use only the hops that a transport table, a sink or `queue move` has named"
         is_in_backlog = delivery.state is DeliveryState.QUEUED or (
@@ -178,6 +182,22 @@ def explain_damage(item: Damaged) -> pb.DeliveryReason:
         answer=f"it is damaged and cannot be delivered: {item.reason}",
         next=f"nothing until you restore what is missing and run {fix}",
     )
+
+
+def _list_needs(decision: Decision, context: DeliveryContext) -> Iterator[pb.HopNeed]:
+    """Yield the needs of the next hops that a delivery may use, and of its faulty hosts at other nodes."""
+    for candidate in decision.candidates:
+        hop = candidate.hop
+        may_relay = hop.kind is HopKind.PEER and not context.has_named_hops
+        is_chosen = candidate.verdict is CandidateVerdict.CHOSEN
+        if context.position is not None and context.position.hop == hop.id:
+            yield pb.HopNeed(hop=hop.id, label=candidate.label, need="to answer: the message is being sent there")
+        elif may_relay or is_chosen or hop.id in context.hosts:
+            yield describe_need(candidate)
+    own = {candidate.hop.id for candidate in decision.candidates}
+    for hop_id, fault in context.hosts.items():
+        if fault and hop_id not in own:
+            yield pb.HopNeed(hop=hop_id, label=name_host(hop_id), need=f"to take mail again: {fault}")
 
 
 def describe_need(candidate: Candidate) -> pb.HopNeed:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 
 from router.waiting import describe_failure, name_host
+from smtp_edge.admin.wording import THEN
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
 from smtp_edge.core.queue.query import COPIES_MAX
 from smtp_edge.core.queue.tally import FAILED_ATTEMPT
@@ -26,7 +27,7 @@ def explain_lateness(delivery: QueuedDelivery, notes: Sequence[HistoryNote], del
     if deliveries_count > 1:
         host = re.compile(rf"(?:^|; and ){re.escape(name_host(delivery.last_hop))} ")
         causes = list(filter(host.search, causes))
-    return "; then ".join(causes[-CAUSES_MAX:])
+    return THEN.join(causes[-CAUSES_MAX:])
 
 
 def _cut_at_end(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Sequence[HistoryNote]:

@@ -90,10 +90,10 @@ def read_load(snapshot: Snapshot, at: Sequence[str]) -> dict[str, dict[str, floa
     return {class_id: dict.fromkeys(at, sum(rates.values()) / len(at)) for class_id, rates in load_mps.items()}
 
 
-def convert_answer(answer: WhatIfAnswer, names: Mapping[str, str]) -> pb.ClassForecast:
+def convert_answer(answer: WhatIfAnswer, names: Mapping[str, str], faults: Iterable[str] = ()) -> pb.ClassForecast:
     """Convert the what-if forecast for one destination class to a protobuf message. `names` maps node ids to names."""
     return pb.ClassForecast(
-        class_id=answer.class_id, now=_convert(answer.now, names), then=_convert(answer.then, names)
+        class_id=answer.class_id, now=_convert(answer.now, names), then=_convert(answer.then, names), faults=faults
     )
 
 

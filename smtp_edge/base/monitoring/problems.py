@@ -37,13 +37,15 @@ class Problems:
         lasts_s: float = math.inf,
         advice: str = "",
         key: str = "",
+        waiting: int = 0,
     ) -> None:
         """Show a problem until `clear` is called or `lasts_s` has passed, by default with the level of its cause.
 
         `subject` names what has failed, and is empty for the node itself. The problem replaces an earlier one with the
         same cause and `key`, which is the subject unless several parts report on one subject.
         """
-        problem = Finding(cause, tidy_line(subject), cause.level if level is None else level, tidy_line(text), advice)
+        level = cause.level if level is None else level
+        problem = Finding(cause, tidy_line(subject), level, tidy_line(text), advice, waiting=waiting)
         self._problems.pop((cause, key or subject), None)
         self._problems[cause, key or subject] = problem, self._now() + lasts_s
         if len(self._problems) > PROBLEMS_COUNT_MAX:

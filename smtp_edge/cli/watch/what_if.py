@@ -11,7 +11,7 @@ from router.policy import name_route
 from smtp_edge.admin import messages as pb
 from smtp_edge.admin.wording import list_unproven, name_hop, name_node
 from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.cli.shared.tables import table
+from smtp_edge.cli.shared.tables import printable, table
 
 PER_S = "/s"
 ASSUMED = "A capacity is measured only while a smart host is full. Any other host is assumed to take all that it may."
@@ -57,6 +57,7 @@ def show_what_if(answer: pb.WhatIfResponse, *, is_load_given: bool = True) -> st
     for item in answer.classes:
         is_load_known = is_load_given or answer.current_load or not _has_guess(item.now)
         lines = _show_rates(item, answer.period_s) if is_load_known else _show_shares(item)
+        lines += [f"now: {printable(fault)}" for fault in item.faults]
         if item.then.stranded:
             lines.append(f"no smart host left: mail of {', '.join(map(name_node, item.then.stranded))} waits")
         parts.append("\n".join(lines))

@@ -13,6 +13,8 @@ from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery
 
 AFTER_ATTEMPT = (WaitReason.DEFERRED, WaitReason.TLS_REFUSED, WaitReason.ATTEMPT_FAILED)
+EARLIER = "; earlier, "
+"""Separates the present fault of a host from the end of a delivery's last attempt there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,8 +72,15 @@ def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
     if delivery.state is DeliveryState.HELD or delivery.state.final:
         return ""
     if wait.reason in AFTER_ATTEMPT and delivery.last_hop and not wait.needs_exit:
-        return describe_failure(delivery.last_hop, wait.summary)
+        return _describe_last_hop(context, delivery)
     question = Question(delivery.class_id, wait.reason, wait.reply, wait.named)
     if not wait.reason and context.configuration.sinks.mesh is not None:  # a sink might name other hosts
         question = Question(delivery.class_id, WaitReason.NO_SLOT, NOT_ASKED.reason)
     return context.observer.describe_wait(question) or wait.cause
+
+
+def _describe_last_hop(context: Context, delivery: QueuedDelivery) -> str:
+    """Return how the last attempt has failed, after the present fault of its host if that is another one."""
+    failure = describe_failure(delivery.last_hop, delivery.wait.summary)
+    fault = context.observer.describe_wait(Question(delivery.class_id, WaitReason.NO_PATH, "", (delivery.last_hop,)))
+    return f"{fault}{EARLIER}{failure}" if fault and delivery.wait.reply not in fault else failure

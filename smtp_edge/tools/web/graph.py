@@ -11,10 +11,20 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean
 
+from smtp_edge.admin.client.health import NodeState
 from smtp_edge.admin.wording import find_share, is_measured, name_hop, reword_routing
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.tools.web.nodes import Json
-from smtp_edge.tools.web.page_data import FAULTS, MX, MX_NAME, PEER, TONES, describe_exit, split_numbers
+from smtp_edge.tools.web.page_data import (
+    BACKLOG_AGE_MIN_S,
+    FAULTS,
+    MX,
+    MX_NAME,
+    PEER,
+    TONES,
+    describe_exit,
+    split_numbers,
+)
 from smtp_edge.tools.web.rates import Key
 from smtp_edge.tools.web.sample import Sample
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -26,13 +36,27 @@ HEALTHY_MIN = 0.9
 FULL_VERDICTS = ("no-room", "no-slot")
 
 
-def list_routes(class_ids: Sequence[str], stopped: Collection[str] = ()) -> list[str]:
-    """Return the routes that have a graph, the `stopped` ones first. The first is shown unless another is chosen."""
+def list_routes(
+    class_ids: Sequence[str], stopped: Collection[str] = (), nodes: Collection[NodeState] = ()
+) -> list[str]:
+    """Return the routes that have a graph, those in trouble first. The first is shown unless another is chosen.
+
+    The worst have late mail and a faulty host. Then come the `stopped` ones without mail, and then other late mail.
+    """
     domains = [name for name in class_ids if name.startswith(MX)]
     routes = [name for name in class_ids if name not in domains]
     if domains:
         routes += [ALL_DOMAINS, *domains]
-    return sorted(routes, key=lambda name: (name == EVENTS_CLASS, name not in stopped))
+    backlogs = (item for state in nodes for item in state.queue.classes if item.count)
+    late = {item.class_id for item in backlogs if item.oldest_s >= BACKLOG_AGE_MIN_S}
+    late.difference_update(domains)  # slow MX hosts are normal
+    faulty = {row.class_id for state in nodes for row in state.routes.routes if _has_faulty_host(row)}
+    stuck = late & faulty.union(stopped)
+    return sorted(routes, key=lambda it: (it == EVENTS_CLASS, it not in stuck, it not in stopped, it not in late))
+
+
+def _has_faulty_host(row: pb.RouteEntry) -> bool:
+    return any(hop.state in FAULTS and not hop.hop.startswith(PEER) for hop in row.next_hops)
 
 
 def build_graph(sample: Sample, rates: Mapping[Key, float], relays: Sequence[Json], route: str) -> Json:

@@ -108,8 +108,9 @@ class LivePage:
         for finding in page["findings"]:
             finding["help"] = self._entries.get(finding["cause"], "")
         stopped = {route for finding in sample.findings for route in finding.routes}
+        routes = list_routes(page["classes"], stopped, sample.relays.values())
         self._sample = sample
-        self.page = {**page, **self._outages, "routes": list_routes(page["classes"], stopped), "error": ""}
+        self.page = {**page, **self._outages, "routes": routes, "error": ""}
 
 
 def _read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:

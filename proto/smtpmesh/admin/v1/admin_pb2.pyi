@@ -1337,21 +1337,27 @@ class ClassForecast(_message.Message):
     CLASS_ID_FIELD_NUMBER: _builtins.int
     NOW_FIELD_NUMBER: _builtins.int
     THEN_FIELD_NUMBER: _builtins.int
+    FAULTS_FIELD_NUMBER: _builtins.int
     class_id: _builtins.str
     @_builtins.property
     def now(self) -> Global___Forecast: ...
     @_builtins.property
     def then(self) -> Global___Forecast: ...
+    @_builtins.property
+    def faults(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the route's hosts that take no mail now, each with its cause; only for people"""
+
     def __init__(
         self,
         *,
         class_id: _builtins.str = ...,
         now: Global___Forecast | None = ...,
         then: Global___Forecast | None = ...,
+        faults: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "then", b"then"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_id", b"class_id", "now", b"now", "then", b"then"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_id", b"class_id", "faults", b"faults", "now", b"now", "then", b"then"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

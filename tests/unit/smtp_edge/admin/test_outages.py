@@ -191,9 +191,9 @@ def test_a_node_with_a_broken_link_is_not_named_as_unaffected():
 
 @pytest.mark.parametrize(("stopped_until_s", "waiting"), [(700, [4, 2, 0]), (800, [4, 2, 4])])
 def test_a_long_outage_has_no_stop_between_two_others_that_stopped_mail(stopped_until_s, waiting):
-    spare = see(20, 800, "host:spare", stopped_unix_s=[150, stopped_until_s], waiting_max=4)
-    first = see(150, 200, stopped_unix_s=[150, 200], waiting_max=2)
-    second = see(600, 700, stopped_unix_s=[600, 700], waiting_max=4)
+    spare = see(20, 800, "host:spare", stopped_unix_s=[150, stopped_until_s], waiting_max=4, routes=["default"])
+    first = see(150, 200, stopped_unix_s=[150, 200], waiting_max=2, routes=["default"])
+    second = see(600, 700, stopped_unix_s=[600, 700], waiting_max=4, routes=["default"])
     assert [outage.waiting_max for outage in merge_watchers(a=[spare, first, second]).outages] == waiting
 
 

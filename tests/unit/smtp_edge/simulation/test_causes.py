@@ -1,12 +1,19 @@
-"""The cause of a wait is stored once, beside the codes that programs read."""
+"""The cause of a wait is stored once, stays true, and is the same in all places."""
 
+import pytest
+
+from smtp_edge.admin import outage_words
 from smtp_edge.admin.calls.table import Calls
+from smtp_edge.admin.client.answers import NodeAnswer
+from smtp_edge.admin.client.outages import merge_sightings
+from smtp_edge.cli.watch.what_if import show_what_if
+from smtp_edge.testing.faults import HostReply
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
-def ask(mesh, method, **fields):
+def ask(mesh, method, relay="a", **fields):
     request = getattr(pb, f"{method}Request")(**fields)
-    return mesh._runner.run(mesh.relays["a"].call(lambda node: Calls(node).answer(method, request)))
+    return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request)))
 
 
 def test_the_history_has_one_line_for_a_host_that_stays_dead(mesh):
@@ -23,3 +30,112 @@ def test_the_history_has_one_line_for_a_host_that_stays_dead(mesh):
     mesh.restart("main")
     mesh.run(15)
     assert ask(mesh, "Why", queue_id=last.queue_id).deliveries[0].late == last.cause
+
+
+def explain_last(mesh):
+    return ask(mesh, "Why", queue_id=ask(mesh, "GetQueue").deliveries[-1].queue_id).deliveries[0]
+
+
+def read_outage(mesh):
+    until_s = mesh.relays["a"].node.context.clock().timestamp()
+    logbooks = [NodeAnswer(name, ask(mesh, "ListSightings", name, until_unix_s=until_s)) for name in mesh.relays]
+    (outage,) = (item for item in merge_sightings(logbooks, 0, until_s).outages if item.subject == "host:main")
+    return outage
+
+
+def declare(mesh, users, **keys):
+    """Declare the node a and the `users` of the host main. Another route has a host of its own."""
+    mesh.host("main", **keys)
+    mesh.host("other")
+    for name in sorted({"a", *users}):
+        mesh.relay(name, exits=["main", "other"] if name in users else ["other"])
+    mesh.route("shop", ["shop.example"], ["main"])
+    mesh.route("news", ["news.example"], ["other"])
+
+
+def test_deferred_mail_names_the_later_fault_of_its_host(mesh):
+    declare(mesh, "a", greylist_s=900)
+    mesh.send("a", ["ann@shop.example"], at=1)
+    mesh.kill("main", at=100)
+    mesh.send("a", ["bob@shop.example"], at=101)
+    mesh.run(106)
+    first = ask(mesh, "GetQueue").deliveries[0]
+    for text in (first.cause, ask(mesh, "Why", queue_id=first.queue_id).deliveries[0].answer):
+        assert text.startswith("main is down: ")
+        assert ": 45" in text.partition("; earlier, ")[2]
+
+
+def test_a_host_that_refuses_the_sessions_of_another_node_is_not_called_down(mesh):
+    declare(mesh, "b", replies=[HostReply("554 5.7.1 Access denied", "greeting")])
+    mesh.send("a", ["ann@shop.example"], at=3)
+    mesh.run(20)
+    assert [item.cause for item in mesh.health() if item.subject == "main"] == ["exit-refusing"]
+
+
+def test_a_mere_state_from_an_earlier_release_is_not_taken_for_a_dead_host(mesh, monkeypatch):
+    monkeypatch.setattr("router.links.advertisement.describe_fault", lambda link: "")
+    declare(mesh, "b")
+    mesh.kill("main", at=0)
+    mesh.send("b", ["bob@shop.example"], at=1)
+    mesh.send("a", ["ann@shop.example"], at=10)
+    mesh.run(12)
+    assert explain_last(mesh).answer == "main (at node b) is down, or refuses the session or the login"
+
+
+@pytest.mark.parametrize("users", ["b", "bc"])
+def test_mail_that_waits_for_a_dead_host_of_other_nodes(mesh, users):
+    declare(mesh, users)
+    mesh.kill("main", at=0)
+    for name in users:
+        mesh.send(name, ["bob@shop.example"], at=1)
+    mesh.send("a", ["ann@shop.example"], at=20)
+    mesh.run(45)
+    assert read_outage(mesh).waiting_max == len(users) + 1
+    (need,) = (need for need in explain_last(mesh).needs if need.hop.startswith("host:"))
+    assert need.label == "main"
+    assert ") is down: " in need.need
+
+
+def test_a_dead_host_of_a_table_stops_mail_whatever_fails_later(mesh):
+    declare(mesh, "a")
+    mesh.sink("transport", tables="inline:{table.example=one:}", hosts={"one:": "main"})
+    mesh.host("usual")
+    mesh.relay("b", exits=["usual"])
+    mesh.route("rest", ["table.example"], ["usual"])
+    mesh.kill("main", at=0)
+    mesh.kill("other", at=4)
+    mesh.send("a", ["bob@news.example"], at=5)
+    mesh.send("a", ["ann@table.example"], at=6)
+    mesh.run(40)
+    assert read_outage(mesh).waiting_max == 1
+    assert [need.hop for need in explain_last(mesh).needs] == ["host:main"]
+
+
+@pytest.mark.parametrize(("users", "count"), [("a", 2), ("a", 3), ("b", 3)])
+def test_a_spent_quota_is_named_with_the_mail_that_it_stops(mesh, users, count):
+    declare(mesh, users, limits=["2/day"])
+    for number in range(count):
+        mesh.send("a", ["ann@shop.example"], at=5 + 5 * number)
+    mesh.run(45)
+    assert read_outage(mesh).waiting_max == count - 2
+    assert "its quota of 2/day is used up" in show_what_if(ask(mesh, "WhatIf", load_mps=5))
+
+
+@pytest.mark.parametrize("stage", ["rcpt", "dot"])
+def test_a_hang_lasts_while_its_mail_hangs(mesh, stage):
+    declare(mesh, "ab")
+    mesh.hang("main", stage)
+    mesh.send("a", ["ann@shop.example"], at=3)
+    mesh.run(100)
+    outage = read_outage(mesh)
+    assert "recovered" not in outage_words.describe_reason(outage)
+    assert outage_words.describe_length(outage).startswith("1 min")
+    assert outage.waiting_max == 1
+    assert {need.hop: need.need for need in explain_last(mesh).needs}["host:main"].startswith("to answer: ")
+
+
+def test_a_bounce_to_a_domain_without_a_route_says_so(mesh):
+    declare(mesh, "a", replies=[HostReply("550 5.1.1 No such user", "rcpt")])
+    mesh.send("a", ["ann@shop.example"], sender="bob@lost.example", at=1)
+    mesh.run(10)
+    assert explain_last(mesh).answer == "no route matches this mail to lost.example"

@@ -81,3 +81,19 @@ def test_a_graph_counts_only_the_waiting_mail_of_its_route():
     queue = pb.GetQueueResponse(classes=[pb.ClassBacklog(class_id="shop", count=7)])
     sample = Sample(0.0, "a", [], [], {"a": NodeState(pb.GetStatusResponse(), queue, pb.GetRoutesResponse())})
     assert [build_graph(sample, {}, [], route)["waiting"] for route in ("default", "shop")] == [{"a": 0}, {"a": 7}]
+
+
+@pytest.mark.parametrize(
+    ("waiting", "stopped", "first"),
+    [
+        (["news"], [], "news"),
+        (["news", "shop"], [], "shop"),
+        (["news"], ["default", "news"], "news"),
+        (["mx:slow.example"], [], "default"),
+    ],
+)
+def test_a_route_with_stuck_mail_is_shown_before_an_empty_one(waiting, stopped, first):
+    queue = pb.GetQueueResponse(classes=[pb.ClassBacklog(class_id=name, count=1, oldest_s=60) for name in waiting])
+    spent = pb.RouteEntry(class_id="shop", next_hops=[hop("host:main", "out-of-quota")])
+    state = NodeState(pb.GetStatusResponse(), queue, pb.GetRoutesResponse(routes=[spent]))
+    assert list_routes(["default", "news", "shop", "mx:slow.example"], stopped, [state])[0] == first
