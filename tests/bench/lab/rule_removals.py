@@ -101,7 +101,7 @@ REMOVALS = {
         scenarios.deferring_host, "transfers", Patch(PeerChooser.choose, "and own_exit.is_deferring", "and False")
     ),
     "availability": Removal(
-        scenarios.unsteady_peer, "mean delay", Patch(MeasuredLink.weight, "self.availability.at(now) *", "")
+        scenarios.unsteady_peer, "mean delay", Patch(MeasuredLink.weight, "estimate_chance", "estimate_reliability")
     ),
     "distance": Removal(
         scenarios.distant_peer,
