@@ -160,9 +160,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     ],
     "spool_file_is_cut_short": [Patch(spool.write_whole, 'data.inline or b""', "data.inline[:3000]")],
     "file_is_removed_after_one_delivery": [
-        Patch(
-            settle.finish_if_done, "if open_row is not None or row is None:", "if not row or open_row and not row[1]:"
-        )
+        Patch(settle.finish_if_done, "AND {has_ended}", "AND (spool IS NOT NULL OR {has_ended})")
     ],
 }
 _UNIT = "tests/unit/smtp_edge"

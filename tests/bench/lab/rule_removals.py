@@ -257,7 +257,9 @@ REMOVALS = {
     "working host": Removal(
         scenarios.poison_message, "mean delay", Patch(Breaker._refuse, "and may_still_work", "and False")
     ),
-    "flapping": Removal(scenarios.flapping_host, "duplicates", Patch(Breaker.slots, "1 if is_flapping", "1 if False")),
+    "flapping": Removal(
+        scenarios.only_host_flaps, "duplicates", Patch(Breaker.slots, "1 if is_flapping", "1 if False")
+    ),
     "probe first": Removal(
         scenarios.silent_cheap_host,
         "mean delay",

@@ -176,6 +176,17 @@ def flapping_host(mesh: Mesh) -> Span:
     return Span(0, 45)
 
 
+def only_host_flaps(mesh: Mesh) -> Span:
+    """The only host dies every three seconds, so no score can steer mail away from it."""
+    mesh.host("only", reply_delay_s=0.5)
+    mesh.relay("a", ["only"])
+    mesh.load("a", 10, until=45)
+    for at in range(3, 45, 3):
+        mesh.kill("only", at=at)
+        mesh.restart("only", at=at + 0.2)
+    return Span(0, 45)
+
+
 def poison_message(mesh: Mesh) -> Span:
     """The only host closes the connection whenever it gets one particular recipient."""
     mesh.host("only", reply_delay_s=0.05, replies=[HostReply("421 4.0.0 Bye", recipient="bad@*")])
