@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import os
 import shutil
 import threading
 import uuid
@@ -492,6 +493,7 @@ async def test_a_killed_server_loses_nothing_and_refuses_nobody(
             answered.append(stored.claims[0])
             await store.settle([build_end(stored.claims[0])] if len(answered) % 2 else [])
 
+    await asyncio.to_thread(os.sync)  # or the server's recovery would also wait for what other tests have written
     clients = [asyncio.create_task(submit()) for _ in range(10)]
     for part in (100, 250):
         await until(lambda part=part: len(answered) >= part)  # type: ignore[misc]
