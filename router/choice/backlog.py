@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from gossip.linkstate import ClassLoad, Load, NodeRecord
 from router.choice.traffic import IDLE_MPS, Traffic
+from router.class_ids import DIRECT_PREFIX
 from router.decay import decay
-from router.policy import DIRECT_PREFIX
 
 INGRESS_TAU_S = 8.0
 """The time constant of the rate at which clients submit mail. A higher value makes `what-if` follow it more slowly."""

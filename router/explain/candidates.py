@@ -11,12 +11,12 @@ from router.choice.backlog import Backlogs
 from router.choice.case import Case
 from router.choice.gate import OF_HANGS, YIELDS
 from router.choice.next_hop import NextHopChooser
+from router.class_ids import name_route
 from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
 from router.explain.conditions import Condition
 from router.explain.reports import Candidate
 from router.explain.verdicts import DecidedCase, judge, leads_to
 from router.links.measured_link import MeasuredLink
-from router.policy import name_route
 from router.refusals.suspensions import Suspensions
 from router.sites.sites import Sites
 

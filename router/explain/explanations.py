@@ -22,6 +22,7 @@ from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
 from router.choice.tier import Tier
+from router.class_ids import DIRECT_PREFIX
 from router.decision import PEER, Hop, Rule
 from router.explain.candidates import Candidates, add_condition, add_site
 from router.explain.conditions import Conditions
@@ -37,7 +38,6 @@ from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
 from router.planning.topology import without_backups
-from router.policy import DIRECT_PREFIX
 from router.priority import Priority
 from router.sites.sites import Sites
 from router.waiting import NoHop

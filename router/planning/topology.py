@@ -21,9 +21,10 @@ from dataclasses import dataclass, replace
 import networkx as nx
 
 from gossip.linkstate import LinkState, LinkStatus, NodeInfo, NodeRecord, Snapshot
+from router.class_ids import DIRECT_PREFIX
 from router.decision import Hop, HopKind
 from router.links.measured_link import MeasuredLink, estimate_attempts
-from router.policy import ANY_WAY, DIRECT_PREFIX, KEEPS_ANY_FLOOR, DestinationClass, PolicyRefusal, RoutePolicy
+from router.policy import ANY_WAY, KEEPS_ANY_FLOOR, DestinationClass, PolicyRefusal, RoutePolicy
 from router.settings import BACKUP_COST
 from router.terms import NO_TERMS, Terms, read_terms
 

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from router.policy import MX_VIA
+from router.class_ids import MX_VIA
 from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from router.policy import split_class_id
+from router.class_ids import split_class_id
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim
 

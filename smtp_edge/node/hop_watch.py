@@ -13,12 +13,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from router.class_ids import DIRECT_PREFIX
 from router.decision import MX, Hop, HopState
 from router.engine import RoutingEngine
 from router.explain.conditions import Condition
 from router.explain.reports import RouteRow
 from router.links.measured_link import MeasuredLink
-from router.policy import DIRECT_PREFIX
 from router.refusals.suspensions import DIRECT_CLASSES
 from smtp_edge.node.events import HopChange
 

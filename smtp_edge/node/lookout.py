@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 from gossip.linkstate import NodeId, NodeInfo, Snapshot
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
+from router.class_ids import MX_VIA, split_class_id
 from router.decision import PEER, Hop, HopKind, HopState
 from router.explain.evidence import Episode, Standing
-from router.policy import MX_VIA, split_class_id
 from router.refusals.suspensions import DIRECT_CLASSES
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS

@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
+from router.class_ids import DIRECT_PREFIX
 from router.decision import Hop, HopKind
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
-from router.policy import DIRECT_PREFIX, DestinationClass
+from router.policy import DestinationClass
 from smtp_edge.config.routes import build_terms
 from smtp_edge.config.settings import Settings, SmartHostSettings
 from smtp_edge.config.workers import Worker, list_workers

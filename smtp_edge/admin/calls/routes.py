@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gossip.linkstate import Snapshot
+from router.class_ids import DIRECT_PREFIX
 from router.decision import MX, PEER, RouteQuery
 from router.explain.outlook import PERIOD_S
 from router.explain.reports import RouteRow
 from router.explain.whatif import WhatIfAnswer
 from router.planning.graph_copy import FORMATS
-from router.policy import DIRECT_PREFIX, DestinationClass, Submission
+from router.policy import DestinationClass, Submission
 from router.priority import Priority
 from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, NOT_FOUND, reads
 from smtp_edge.admin.calls.members import node_names

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from router.policy import name_route
+from router.class_ids import name_route
 from smtp_edge.admin import messages as pb
 from smtp_edge.admin.wording import list_unproven, name_hop, name_node
 from smtp_edge.base.monitoring.amounts import duration

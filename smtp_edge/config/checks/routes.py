@@ -8,8 +8,9 @@ from dataclasses import replace
 from itertools import permutations, product
 
 from router.addresses import canonical_domain
+from router.class_ids import MX_VIA
 from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
-from router.policy import ANY_WAY, MX_VIA, RouteRule, RouteTable
+from router.policy import ANY_WAY, RouteRule, RouteTable
 from smtp_edge.config.routes import build_policy, build_table, find_accounts, lets_clients_relay
 from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
 from smtp_edge.config.settings import RouteSettings, Settings

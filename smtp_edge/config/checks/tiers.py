@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from router.policy import MX_VIA, OVERFLOW_AFTER_S
+from router.class_ids import MX_VIA
+from router.policy import OVERFLOW_AFTER_S
 from router.settings import BACKUP_COST
 from smtp_edge.config.settings import RouteSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.problem import Problem

@@ -34,7 +34,7 @@ from datetime import datetime
 import msgspec
 import structlog
 
-from router.policy import DIRECT_PREFIX
+from router.class_ids import DIRECT_PREFIX
 from router.value import value
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED

@@ -19,7 +19,7 @@ from itertools import groupby
 
 import msgspec
 
-from router.policy import DIRECT_PREFIX, MX_VIA, split_class_id
+from router.class_ids import DIRECT_PREFIX, MX_VIA, split_class_id
 from router.waiting import AND, describe_failure
 from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram

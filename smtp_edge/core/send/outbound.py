@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossip.pki.identity import Identity
-from router.policy import MX_VIA
+from router.class_ids import MX_VIA
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import ExitClient

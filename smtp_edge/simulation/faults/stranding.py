@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from router.policy import RoutePolicy, split_class_id
+from router.class_ids import split_class_id
+from router.policy import RoutePolicy
 from router.settings import BACKUP_COST
 from router.waiting import WaitReason
 from smtp_edge.config.routes import build_terms

@@ -13,7 +13,8 @@ from typing import Literal, NamedTuple, Self
 from msgspec.structs import replace
 
 from gossip.linkstate import NodeInfo
-from router.policy import DIRECT_PREFIX, DestinationClass, Submission
+from router.class_ids import DIRECT_PREFIX
+from router.policy import DestinationClass, Submission
 from router.settings import RouterSettings
 from smtp_edge.config.settings import (
     QueueSettings,

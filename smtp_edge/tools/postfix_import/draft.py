@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from router.policy import MX_VIA
+from router.class_ids import MX_VIA
 from smtp_edge.config.checks.configuration import RESERVED_LISTENER_NAMES
 from smtp_edge.config.environment import escape_variables
 from smtp_edge.config.sections.listeners import SENDMAIL

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from router.policy import MX_VIA
+from router.class_ids import MX_VIA
 from smtp_edge.config.own_classes import NOT_IMPORTED
 from smtp_edge.config.values.types import PASSWORD_MECHANISMS, parse_host
 from smtp_edge.tools.postfix_import.draft import Draft

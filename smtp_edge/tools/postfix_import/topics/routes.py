@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from router.class_ids import MX_VIA
 from router.patterns import ADDRESSES
-from router.policy import MX_VIA
 from smtp_edge.base.tables.match_list import list_parents
 from smtp_edge.config.own_classes import NOT_IMPORTED
 from smtp_edge.tools.postfix_import.draft import Draft

@@ -19,8 +19,8 @@ from prometheus_client.parser import text_string_to_metric_families as parse_tex
 from prometheus_client.registry import Collector
 
 from gossip.status import MemberState
+from router.class_ids import ABOVE
 from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
-from router.policy import ABOVE
 from smtp_edge import __version__
 from smtp_edge.admin.metrics.families import CLASSES_MAX, build_families
 from smtp_edge.admin.metrics.sample import HOPS_MAX, MetricsSample, read_sample

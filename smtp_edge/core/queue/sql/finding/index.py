@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from router.policy import DIRECT_PREFIX, MX_VIA
+from router.class_ids import DIRECT_PREFIX, MX_VIA
 from smtp_edge.core.queue.entry import HistoryNote, to_us
 from smtp_edge.core.queue.late_outcomes import PART, Later, list_events
 from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
