@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip.linkstate import LimitUse
+from router.limits.limit import PACED_MAX_S
 from router.limits.pace import SLACK_S
 from router.pause import Pause
 
@@ -75,8 +76,6 @@ MEASURE_S = 1.5
 """A rate is measured over at least this time. In a shorter one, chance decides which replies are counted."""
 MEASURE_MESSAGES = 4
 """A low rate is measured again over at least the time of this many messages, for the same reason."""
-PERIOD_MAX_S = 60.0
-"""The longest period of a rate. A host that closes may have counted all mail of this time."""
 FAR_BELOW = 0.75
 """If the host accepts less than this share of the learned rate twice in a row, the rate falls to what it accepted.
 
@@ -156,7 +155,7 @@ class LearnedRate:
         self._taken = 0
         """The messages that were accepted since `_measured_at`."""
         self._last_period: deque[Turn] = deque()
-        """The turns of the `PERIOD_MAX_S` up to the latest one."""
+        """The turns of the `PACED_MAX_S` up to the latest one. A host that closes may have counted them all."""
         self._account_count = 0
         """The messages of all nodes in such a time, until this node has measured the closed host itself."""
         self._disturbed_until = -math.inf
@@ -433,7 +432,7 @@ class LearnedRate:
         if self._resume_seen_at == -math.inf:  # most hosts never throttle
             return
         self._last_period.append(turn)
-        while self._last_period[0].at <= turn.at - PERIOD_MAX_S:
+        while self._last_period[0].at <= turn.at - PACED_MAX_S:
             self._last_period.popleft()
 
     def _estimate_rate_before_pause(self) -> float:
@@ -443,7 +442,7 @@ class LearnedRate:
         within the burst sees only the rest of the minute, and is far too low.
         """
         own_count = sum(turn.cost for turn in self._last_period)
-        return max(own_count, self._account_count / self._relays) / max(PERIOD_MAX_S, self._refusing_s)
+        return max(own_count, self._account_count / self._relays) / max(PACED_MAX_S, self._refusing_s)
 
     def _compute_trial_gap_s(self) -> float:
         """Return the time between two messages that test whether a throttling host takes mail again.

@@ -58,3 +58,14 @@ def test_refused_mail_gets_the_whole_rate_of_a_backup_host():
         mesh.load("a", 1, until=30)
         mesh.load("a", 20, since=6, until=8, sender="news@example.org")
         assert mesh.run(30).ledger.count_of("spare", 10) >= 9
+
+
+@pytest.mark.slow
+def test_mail_for_unknown_users_counts_in_a_learned_rate():
+    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+        unknown_user = HostReply("550 5.1.1 No such user", "rcpt", recipient="*@gone.test")
+        mesh.host("main", hidden_limits=["10/second"], replies=[unknown_user])
+        mesh.relay("a", ["main"])
+        mesh.load("a", 10, until=15, domain="gone.test", even=True)
+        mesh.load("a", 10, until=15, even=True)
+        assert mesh.run(10).delivered >= 40
