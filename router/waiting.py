@@ -159,6 +159,8 @@ class Question(NamedTuple):
     """The router's own words for `reason`."""
     named: tuple[str, ...] = ()
     """The ids of the only hops that the delivery may use. If there are none, it may use those of its route."""
+    domains: tuple[str, ...] = ()
+    """The canonical domains of the recipients."""
 
 
 def name_host(hop_id: str) -> str:

@@ -135,6 +135,8 @@ class Causes:
             return f"refuses mail: {run.cause}"
         if refusal := self.suspensions.find_account_refusal(link.hop, question.class_id):
             return f"refuses mail: {refusal}"
+        if link.silent_domains.find(",".join(question.domains)):
+            return "does not answer in time for the recipient's domain"
         return describe_pace(link, now) if question.reason.awaits_turn else ""
 
     def _describe_elsewhere(self, hop: Hop, question: Question) -> str:

@@ -73,9 +73,9 @@ def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
         return ""
     if wait.reason in AFTER_ATTEMPT and delivery.last_hop and not wait.needs_exit:
         return _describe_last_hop(context, delivery)
-    question = Question(delivery.class_id, wait.reason, wait.reply, wait.named)
+    question = Question(delivery.class_id, wait.reason, wait.reply, wait.named, delivery.list_domains())
     if not wait.reason and context.configuration.sinks.mesh is not None:  # a sink might name other hosts
-        question = Question(delivery.class_id, WaitReason.NO_SLOT, NOT_ASKED.reason)
+        question = Question(delivery.class_id, WaitReason.NO_SLOT, NOT_ASKED.reason, domains=question.domains)
     return context.observer.describe_wait(question) or wait.cause
 
 

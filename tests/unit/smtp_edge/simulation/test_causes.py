@@ -139,3 +139,14 @@ def test_a_bounce_to_a_domain_without_a_route_says_so(mesh):
     mesh.send("a", ["ann@shop.example"], sender="bob@lost.example", at=1)
     mesh.run(10)
     assert explain_last(mesh).answer == "no route matches this mail to lost.example"
+
+
+def test_mail_that_waits_behind_a_silent_domain_names_the_hang(mesh):
+    declare(mesh, "a")
+    mesh.route("rest", ["dead.test"], ["main"])
+    mesh.hang("main", "rcpt", recipient="*@dead.test")
+    mesh.load("a", 1, until=30, domain="shop.example", even=True)
+    for at in (8, 10, 25, 26, 27):
+        mesh.send("a", ["ann@dead.test"], at=at)
+    mesh.run(32)
+    assert explain_last(mesh).answer.startswith("main does not answer in time for the recipient's domain")
