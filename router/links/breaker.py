@@ -156,6 +156,8 @@ class Breaker:
 
     def drain(self, reason: str, now: float) -> str | None:
         """Take the link out of use on the operator's order. Transactions in flight continue."""
+        if self.state is STANDBY:
+            self.fault = ""  # another member has reported it, and only a link on standby follows such reports
         return None if self.state is HopState.DRAINING else self._enter(HopState.DRAINING, reason)
 
     def undrain(self, reason: str, now: float) -> str | None:

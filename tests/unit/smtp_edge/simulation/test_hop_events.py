@@ -179,3 +179,18 @@ def test_only_mail_that_may_have_waited_for_an_outage_counts_afterwards(mesh):
     (outage,) = ask(mesh.run(100), "ListOutages", pb.ListOutagesRequest()).outages
     assert mesh.delivered == 2
     assert [item.recipients for item in outage.afterwards] == [1]
+
+
+def test_a_drain_does_not_turn_the_report_of_another_worker_into_an_old_outage(mesh):
+    mesh.host("main")
+    mesh.relay("a", ["main"], workers=2)
+    mesh.silence("main", at=10)
+    mesh.send("a-1", "ann@example.org", at=11)
+    mesh.drain("main", at=40)
+    mesh.undrain("main", at=44)
+    mesh.run(50)
+    for worker in ("a-1", "a-2"):
+        logbook = ask(mesh, "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10), worker)
+        failures = [item for item in logbook.sightings if item.kind == "failure"]
+        assert all(item.until_unix_s - item.since_unix_s <= 40 for item in failures)
+    assert "reports it down" not in str(list_reasons(mesh, "a-1", "a-2"))
