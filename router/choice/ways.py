@@ -31,6 +31,8 @@ OPINIONS_MAX = 3
 OWN = (Rule.NEXT_IN_TURN,)
 AT_ONCE = (Rule.NEXT_IN_TURN, Rule.STEP_BACK, Rule.DETOUR)
 """The rules for all ways that a message can take now, if it has no better one. They include the shortest paths."""
+FROM_HANG = (*AT_ONCE, Rule.OVERDUE)
+"""The rules for leaving a hop that hangs. Its mail is not deferred, so no retry lets it repeat a transfer."""
 REFUSED = Reason("it has refused this message", CandidateVerdict.REFUSING, at_every_node=True)
 """This closes the paths to an exit. This node's own link to it opens again when the message's back-off ends."""
 
@@ -88,6 +90,8 @@ def _list_own_links(case: Case) -> Sequence[MeasuredLink]:
 
 
 def _may_use(rule: Rule, case: Case) -> bool:
+    if rule is Rule.OVERDUE and not (case.query.overdue and case.query.trace):
+        return False
     has_all_opinions = rule is Rule.SECOND_OPINION and len(case.query.trace) + 1 >= OPINIONS_MAX
     return case.may_transfer and not has_all_opinions
 
