@@ -11,6 +11,8 @@ import hashlib
 import os
 import sys
 import traceback
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import module_from_spec
 from pathlib import Path
 from types import ModuleType
 
@@ -56,7 +58,8 @@ def _load_module(path: str, source: bytes) -> ModuleType:
     name = f"{MODULE_PREFIX}{digest[:16]}"
     if name in sys.modules:
         return sys.modules[name]
-    module = ModuleType(name)
+    # Tracebacks need a loader. It does not run the code, because it would read the file again and write a cache.
+    module = module_from_spec(ModuleSpec(name, SourceFileLoader(name, path), origin=path))
     module.__file__ = path
     sys.modules[name] = module  # dataclasses and annotations look the module up while it runs
     try:
