@@ -120,3 +120,20 @@ def test_mail_leaves_its_dead_sessions_when_a_silent_domain_answers_again():
         for at in (12, 18, 24, 70):
             mesh.send("a", "ann@dead.test", at=at)
         assert mesh.run(85).queued == 0
+
+
+def test_mail_for_a_single_domain_leaves_soon_after_a_short_hang(mesh):
+    mesh.host("main")
+    mesh.relay("a", ["main"])
+    mesh.hang("main", "rcpt", since=10, until=22, delay_s=1e6)
+    mesh.load("a", 0.5, until=26, even=True)
+    assert mesh.run(32).queued == 0
+
+
+def test_health_names_a_working_host_that_has_caught_old_mail(mesh):
+    mesh.host("main")
+    mesh.relay("a", ["main"])
+    mesh.hang("main", "dot", recipient="*@dead.test", delay_s=1e6)
+    mesh.send("a", "ann@dead.test", at=10)
+    mesh.load("a", 0.2, until=100, even=True)
+    assert "main leaves some mail unanswered" in str(mesh.run(100).health(notes=True))
