@@ -41,8 +41,6 @@ class Availability:
 
     def at(self, now: float) -> float:
         """Return the availability at a given time, from 0 to 1."""
-        if self.up and self.value == 1:
-            return 1.0
         weight = decay(now - self.since, AVAILABILITY_TAU_S)
         return self.value * weight + (1.0 if self.up else 0.0) * (1 - weight)
 

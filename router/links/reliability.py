@@ -180,7 +180,7 @@ class Reliability:
             self._doubted = None
 
     def _add(self, new: Tally, now: float) -> None:
-        tally = self._tally.age(now - self._counted_at) + new
+        tally = self.count(now) + new
         self._tally = tally.scale(ATTEMPTS_MAX / tally.attempts) if tally.attempts > ATTEMPTS_MAX else tally
         self._counted_at = now
 

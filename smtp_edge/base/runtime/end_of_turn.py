@@ -44,8 +44,7 @@ class EndOfTurn:
         `work` must not reschedule itself forever, because the loop would never poll for I/O again.
         """
         if not self._due:
-            self._due = True
-            self._loop.call_soon(self._run)
+            self._schedule()
         if first:
             self._calls.appendleft(work)
         else:
@@ -57,12 +56,15 @@ class EndOfTurn:
         On a loop that stays busy, `LULL_TURNS_MAX` and `LULL_WAIT_S` bound the wait.
         """
         if not self._due:
-            self._due = True
-            self._loop.call_soon(self._run)
+            self._schedule()
         if not self._for_lull:
             self._lull_turns_left = LULL_TURNS_MAX
             self._lull_deadline = self._loop.time() + LULL_WAIT_S
         self._for_lull.append(work)
+
+    def _schedule(self) -> None:
+        self._due = True
+        self._loop.call_soon(self._run)
 
     def _run(self) -> None:
         """Run the scheduled callbacks, and before them the work that waits for a lull, unless that can wait longer."""
@@ -79,9 +81,9 @@ class EndOfTurn:
                 except Exception as error:
                     self._loop.call_exception_handler({"message": f"Exception in {work!r}", "exception": error})
         finally:
-            self._due = bool(for_lull)
-            if self._due:
-                self._loop.call_soon(self._run)
+            self._due = False
+            if for_lull:
+                self._schedule()
 
 
 @lru_cache(maxsize=8)

@@ -40,13 +40,11 @@ def find_lane(sender: str, user: str = "") -> int:
     return zlib.crc32(f"{user} {fold_sender(sender)}".encode("utf-8", "replace"))
 
 
-@lru_cache
 def find_sender(lane: int) -> int:
     """Return a lane without the number of its line."""
     return lane % (1 << SENDER_BITS)
 
 
-@lru_cache
 def find_line(lane: int) -> int:
     """Return the number of the line to which a lane belongs, or 0 if it belongs to none."""
     return lane >> SENDER_BITS

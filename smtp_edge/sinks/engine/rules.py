@@ -147,9 +147,8 @@ class BindingRule:
 
     def select(self, facts: MessageFacts) -> tuple[Recipient, ...] | None:
         """Return the recipients that the sink sees, or None if the rule does not hold."""
-        for term in self.terms:
-            if not term.matches(facts):
-                return None
+        if not all(term.matches(facts) for term in self.terms):
+            return None
         if not self.recipients:
             return facts.recipients
         selected = tuple(item for item in facts.recipients if all(term.wants(item) for term in self.recipients))

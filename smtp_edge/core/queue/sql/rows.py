@@ -15,8 +15,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
-from functools import cache
-from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -172,8 +170,8 @@ def match_keys(keys: Sequence[Key]) -> tuple[str, list[Any]]:
 
     The two IN lists make PostgreSQL use the primary key. With the OR alternatives alone it would read the whole index.
     """
-    queue_ids = set(map(itemgetter(0), keys))
-    copies = set(map(itemgetter(1), keys))
+    queue_ids = list({queue_id for queue_id, _ in keys})
+    copies = list({copy for _, copy in keys})
     condition = f"queue_id IN ({', '.join('?' * len(queue_ids))}) AND copy IN ({', '.join('?' * len(copies))})"
     if len(queue_ids) == 1 or len(copies) == 1:
         return condition, [*queue_ids, *copies]
@@ -181,7 +179,6 @@ def match_keys(keys: Sequence[Key]) -> tuple[str, list[Any]]:
     return f"{condition} AND ({pairs})", [*queue_ids, *copies, *(value for key in keys for value in key)]
 
 
-@cache
 def build_end_test(*, is_sqlite: bool) -> str:
     """Build an SQL condition that all deliveries of the entry `e` have ended.
 
@@ -361,11 +358,8 @@ def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: Find
     return MailData(size_bytes, path=path, header=content)
 
 
-_RECIPIENT_FIELDS = attrgetter("address", "orcpt", "notify")
-
-
 def _pack_recipients(recipients: Sequence[Recipient]) -> _Packed:
-    return list(map(_RECIPIENT_FIELDS, recipients))
+    return [(recipient.address, recipient.orcpt, recipient.notify) for recipient in recipients]
 
 
 def _unpack_recipients(packed: Any) -> tuple[Recipient, ...]:

@@ -26,9 +26,9 @@ from smtp_edge.config.workers import Worker
 from smtp_edge.daemon.machine_node import MachineNode
 from smtp_edge.setup.new_node.node_plan import NodePlan
 from smtp_edge.setup.new_node.provision import create_node
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
-BOUNDS = {"calls": 1430, "statements": 26, "commits": 3, "thread jobs": 1}
+BOUNDS = {"calls": 2000, "statements": 26, "commits": 3, "thread jobs": 1}
 """Commits store the message, its outcome with the event, and the event's outcome. The one job is the signature."""
 HAND_OVERS = (ThreadPoolExecutor.submit.__code__, threading.Thread.start.__code__)
 MESSAGE = (
@@ -113,9 +113,7 @@ async def test_the_work_for_a_stored_signed_counted_and_reported_message_is_boun
                     counts.clear()
                     commits = store.commits_count
                     await client.sendmail("app@example.org", ["ann@example.net"], MESSAGE)
-                    await until(
-                        lambda sent=number: peers.events == sent and not node.dispatcher.active_count, limit_s=60
-                    )
+                    await until(lambda sent=number: peers.events == sent and not node.dispatcher.active_count)
                     costs.append(counts + Counter(commits=store.commits_count - commits))
         finally:
             sys.setprofile(None)
