@@ -8,9 +8,10 @@ from pathlib import Path
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.support.processes.operator_commands import smtpmesh
 from tests.support.processes.scene import admin_calls, wait_members, wait_until
-from tests.support.processes.submitting import connect, submit, until
+from tests.support.processes.submitting import connect, submit
 from tests.support.servers.every_name import DIRECT, name_server
 from tests.support.servers.host import Host, listening
+from tests.waiting import until
 
 LIMITS = """
 [[domain]]
@@ -35,7 +36,7 @@ async def test_a_domain_gets_no_more_than_it_takes_and_others_do_not_wait(folder
                 await submit(relay, [(f"{relay.name[-1]}{n}@a.test", "ann@slow.test") for n in range(5)], 1)
             async with connect(relay) as client:
                 await client.sendmail("sue@a.test", [f"r{n}@few.test" for n in range(5)], "Subject: x\r\n\r\nx\r\n")
-            assert await until(lambda: host.copies >= 4 + 3, 30)
+            await until(lambda: host.copies >= 4 + 3)
 
             def is_used_up() -> bool:
                 return "its quota of 4/hour is used up" in smtpmesh(relay, "explain", "ann@slow.test").stdout

@@ -36,10 +36,9 @@ from smtpmesh.feedback.v1.feedback_pb2 import ListFactsRequest
 from tests.models.configurations import ADDRESSES, CALLERS, DOORS, SERVERS, Question, answer, build_files, build_toml
 from tests.models.node_model import Configuration
 from tests.support.servers.certificates import issue, server_context
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.node.worlds import FREE_BYTES, build_world
+from tests.waiting import LIMIT_S, until
 
-LIMIT_S = 60
 ADMIN = "/smtpmesh.admin.v1.Admin/"
 METHODS = {
     "Ask": "/smtpmesh.copies.v1.Copies/Ask",
@@ -313,8 +312,8 @@ async def run_peer(real: RealNode) -> AsyncIterator[None]:
     await peer.store.open()
     await peer.start(AdminServer(peer))
     try:
-        await until(lambda: all(len(node.gossip.snapshot().nodes) == 2 for node in (peer, real.node)), limit_s=LIMIT_S)
+        await until(lambda: all(len(node.gossip.snapshot().nodes) == 2 for node in (peer, real.node)))
         yield
     finally:
         await peer.stop()
-    await until(lambda: len(real.node.list_running()) == 1, limit_s=LIMIT_S)
+    await until(lambda: len(real.node.list_running()) == 1)

@@ -19,7 +19,8 @@ from tests.models import node_model
 from tests.models.configurations import CLIENTS, DOORS, QUESTIONS, RECIPIENTS, SENDERS, draw_configuration, find_telling
 from tests.models.histories import Dice, histories
 from tests.models.node_model import Configuration
-from tests.models.real_node import ADMIN, LIMIT_S, RealNode, prepare_node, run_peer
+from tests.models.real_node import ADMIN, RealNode, prepare_node, run_peer
+from tests.waiting import LIMIT_S
 
 pytestmark = pytest.mark.usefixtures("check_every_password")
 CALLS = [it.name for it in pb.DESCRIPTOR.services_by_name["Admin"].methods if not it.server_streaming]

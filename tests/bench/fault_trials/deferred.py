@@ -31,7 +31,7 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile, spread
-from tests.support.processes.submitting import SESSIONS, connect, submit, until
+from tests.support.processes.submitting import SESSIONS, connect, holds_within, submit
 from tests.support.servers.host import DOT, MAIL, RCPT, Host, Mail, listening
 
 BAR = 1.2
@@ -96,7 +96,7 @@ async def measure(relay: Relay, host: PartialHost, name: str, seconds: float, ra
         sent[sender] = time.monotonic()
         tasks.append(asyncio.create_task(send(sender, number)))
     await asyncio.gather(*tasks)
-    await until(lambda: sent.keys() <= host.taken.keys(), ARRIVAL_S)
+    await holds_within(lambda: sent.keys() <= host.taken.keys(), ARRIVAL_S)
     for client in clients:
         client.close()
     return [host.taken.get(sender, at + ARRIVAL_S) - at for sender, at in sent.items()]
@@ -140,7 +140,7 @@ async def run(stage: str, reply: str, waiting: Sequence[int], mail: OtherMail) -
                 if stage == RCPT:
                     pairs = [(f"s{n}@example.test", LATE) for n in range(total, count)]
                 await submit(relay, pairs)
-                await until(lambda wanted=count: len(host.met) >= wanted, DEFERRED_S)  # type: ignore[misc]
+                await holds_within(lambda wanted=count: len(host.met) >= wanted, DEFERRED_S)  # type: ignore[misc]
                 total, refused = count, host.deferred
                 told, met = await compare(both, f"with{count}", mail)
                 text = f"{stage}, {reply!r}, {min(count, len(host.met))} deferred"

@@ -25,7 +25,7 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.figures import percentile
-from tests.support.processes.submitting import SESSIONS, connect, submit, until
+from tests.support.processes.submitting import SESSIONS, connect, holds_within, submit
 from tests.support.servers.host import STAGES, Host, Mail, listening
 
 DELIVERED_MIN = 0.98
@@ -104,7 +104,7 @@ async def play(cell: Cell, seconds: float) -> Found:
             await submit(relay, pairs, SESSIONS)
         else:
             await send_evenly(relay, pairs, sent)
-        await until(lambda: sum(len(host.taken) for host in hosts) >= count, AFTER_S)
+        await holds_within(lambda: sum(len(host.taken) for host in hosts) >= count, AFTER_S)
         taken = {sender: at for host in hosts for sender, at in host.taken.items() if sender}
         late = time.monotonic()
         return Found(

@@ -16,7 +16,7 @@ def connect(relay: Relay) -> aiosmtplib.SMTP:
     return aiosmtplib.SMTP(hostname=relay.smtp[0], port=relay.smtp[1], timeout=60)
 
 
-async def until(condition: Callable[[], bool], limit_s: float) -> bool:
+async def holds_within(condition: Callable[[], bool], limit_s: float) -> bool:
     """Wait until a condition holds, for at most `limit_s`. Return whether it holds."""
     limit = time.monotonic() + limit_s
     while not condition() and time.monotonic() < limit:  # noqa: ASYNC110  (it depends on a server's sessions)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -56,12 +55,6 @@ async def running(*nodes: Node) -> AsyncIterator[None]:
     finally:
         for node in nodes:
             await node.service.stop()
-
-
-async def until(condition: Callable[[], object], limit_s: float = 30.0) -> None:
-    async with asyncio.timeout(limit_s):
-        while not condition():  # noqa: ASYNC110  (the other side is another service, with no event of ours)
-            await asyncio.sleep(0.01)
 
 
 async def three(directory: Path, authority: Authority) -> list[Node]:

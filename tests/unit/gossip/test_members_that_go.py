@@ -17,7 +17,8 @@ from gossip.protocol.effects import Effects
 from gossip.protocol.member_view import ForgetError
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from gossip.transport.state_file import load_state
-from tests.unit.gossip.loopback_nodes import Node, running, three, until
+from tests.unit.gossip.loopback_nodes import Node, running, three
+from tests.waiting import until
 
 MAIL = (WaitingMail("default", 21, 1_780_000_000),)
 

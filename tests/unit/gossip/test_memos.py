@@ -19,7 +19,8 @@ from gossip.wire.codec import MEMO_BYTES_MAX, decode_frame, encode_frame
 from gossip.wire.frames import Memo
 from gossip.wire.payloads import WireError
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
-from tests.unit.gossip.loopback_nodes import Node, running, three, until
+from tests.unit.gossip.loopback_nodes import Node, running, three
+from tests.waiting import until
 
 
 async def test_a_node_without_its_data_folder_gets_its_last_memo_back(tmp_path: Path) -> None:

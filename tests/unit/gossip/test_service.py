@@ -20,7 +20,8 @@ from gossip.transport.client import open_stream
 from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.service import GossipError
 from smtp_edge.testing.ports import find_port
-from tests.unit.gossip.loopback_nodes import Node, running, three, until
+from tests.unit.gossip.loopback_nodes import Node, running, three
+from tests.waiting import until
 
 
 @pytest.fixture
@@ -288,7 +289,7 @@ async def test_a_session_ends_with_the_peers_certificate(tmp_path: Path, authori
     second.service = second.build()
     await second.start()
     async with running(first, second):
-        await until(lambda: first.members_up() == 1, 2.9)
+        await until(lambda: first.members_up() == 1, limit_s=2.9)
         await until(lambda: first.members_up() == 0)
         assert "expired" in first.service.members()[-1].reason + first.service.members()[0].reason
 

@@ -5,7 +5,8 @@ import pytest
 from smtp_edge.base.runtime.outside_server import OutsideServer, show_outages
 from smtp_edge.control import stuck_mail
 from smtp_edge.sinks.api import NextHop, Route, Sink
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, message
+from tests.waiting import until
 
 
 class AsksServer(Sink):

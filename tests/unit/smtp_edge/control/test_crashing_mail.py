@@ -14,8 +14,9 @@ from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.selection import Selection
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
 from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from smtp_edge.sinks.api import LookupFailed, Message, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkOutage
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 
 class Scanner(Sink):

@@ -11,7 +11,8 @@ from smtp_edge.control import queue_commands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.sinks.api import Mail, Recipient
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
+from tests.waiting import until
 
 POST = Mail("list@example.org", tuple(Recipient(f"m{n}@example.org") for n in range(60)), b"\r\nx\r\n", verp=True)
 HOLD = QueueOrder(OrderAction.HOLD, Selection(), "sue", all=True)

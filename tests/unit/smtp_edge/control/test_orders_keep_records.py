@@ -26,8 +26,9 @@ from smtp_edge.features.senders.stops import Stops
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.blocked import Blocked
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.core.queue.builders import AT, FULL_WAIT, NOTE, build_end, build_new
+from tests.waiting import until
 
 STOP, LIMIT = Hold(Holder.STOP, "sender:sue@example.net"), Hold(Holder.LIMIT, "sender:sue@example.net")
 UNHELD = replace(FULL_WAIT, holds=())

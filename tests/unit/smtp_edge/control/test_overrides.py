@@ -20,7 +20,7 @@ from smtp_edge.control.orders.book import OrderBook
 from smtp_edge.control.overrides import OrderError, Overrides
 from smtp_edge.control.overrides_file import OrdersError, StoredOverrides, load_orders
 from tests.sqlite_files import close_journal
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 A, B = Hop.parse("host:a"), Hop.parse("host:b")
 START = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)

@@ -23,8 +23,9 @@ from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
 from tests.unit.smtp_edge.control.queue_orders import Nowhere, order, postmaster
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_new
+from tests.waiting import until
 
 PEER = "b" * 32
 

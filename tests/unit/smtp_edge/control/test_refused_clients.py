@@ -26,7 +26,7 @@ from smtp_edge.features.applications.restrictions.sink import Restrictions
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 
 class Backend(Authenticator):

@@ -13,7 +13,8 @@ from smtp_edge.core.send.connection.connector import Fallback
 from smtp_edge.core.send.transaction.fallback import soften_refusals
 from smtp_edge.core.send.transaction.result import TransactionProgress
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("fallback", Fallback)

@@ -22,7 +22,7 @@ from smtp_edge.setup.new_node.node_plan import NodePlan
 from smtp_edge.setup.new_node.provision import create_node
 from tests.closed_port import closed_port
 from tests.unit.smtp_edge.admin.metric_samples import get
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 SETTINGS = parse_section(Settings, {"node": {"name": "a"}, "listener": [{"listen": "127.0.0.2:25"}]})
 

@@ -26,7 +26,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime import outside_server
 from smtp_edge.config.values.endpoints import Endpoint
 from tests.support.servers.names import SERVFAIL, Server, Table
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 RECORDS = {"good.test MX": ["10 mx.test."], "alias.test CNAME": ["good.test."], "broken.test": SERVFAIL}
 MX = (MxRecord(10, "mx.test."),)
@@ -85,10 +85,10 @@ async def test_a_failing_resolver_has_one_finding_until_it_is_back(
     client = DnsClient([await serve(server := Faulty(fault))], 0.2)
     with pytest.raises(LookupFailed):
         await client.lookup("good.test", "MX")
-    await until(lambda: bool(problems.current()), limit_s=20)
+    await until(lambda: bool(problems.current()))
     assert [item.key for item in problems.current()] == ["server-out:the DNS resolver"]
     server.fault = ""
-    await until(lambda: not problems.current(), limit_s=20)
+    await until(lambda: not problems.current())
     assert (await client.lookup("good.test", "MX")).records == MX
 
 
@@ -100,12 +100,12 @@ async def test_a_silent_server_is_asked_last_and_named_until_it_is_back(
     addresses = [await serve(first := Faulty("silent")), await serve(Faulty(""))]
     client = DnsClient(addresses, 1.0)
     assert (await client.lookup("good.test", "MX")).records == MX
-    await until(lambda: bool(problems.current()), limit_s=20)
+    await until(lambda: bool(problems.current()))
     assert [item.key for item in problems.current()] == [f"server-out:the name server {addresses[0]}"]
     assert (await client.lookup("alias.test", "MX")).records == MX
     assert "alias.test" not in first.names
     first.fault = ""
-    await until(lambda: not problems.current(), limit_s=20)
+    await until(lambda: not problems.current())
     await client.lookup("gone.test", "MX")
     assert "gone.test" in first.names
 
@@ -141,7 +141,7 @@ async def test_a_late_answer_ends_the_turn_of_a_silent_server(serve: Serve, monk
     ask = Exchange.ask
     monkeypatch.setattr(Exchange, "ask", lambda exchange, _: ask(exchange, next(turns_s, 3600)))
     lookup = asyncio.create_task(client.lookup("good.test", "MX"))
-    await until(lambda: bool(held and silent.names), limit_s=20)
+    await until(lambda: bool(held and silent.names))
     held[0]()
     assert (await asyncio.wait_for(lookup, 5)).records == MX
 
@@ -151,7 +151,7 @@ async def test_a_broken_domain_is_not_blamed_on_the_resolver(serve: Serve) -> No
     client = DnsClient([await serve(Faulty(""))])
     with pytest.raises(LookupFailed, match="SERVFAIL"):
         await client.lookup("broken.test", "MX")
-    await until(lambda: not client.server.fault, limit_s=20)
+    await until(lambda: not client.server.fault)
     assert problems.current() == []
 
 

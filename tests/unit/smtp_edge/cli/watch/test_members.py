@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -15,8 +14,7 @@ from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from tests.support.parts.timed_service import TimedService
-
-WAIT_S = 20.0
+from tests.waiting import until
 
 
 class Member:
@@ -54,12 +52,6 @@ class Member:
 
     def told(self, kind: EventKind, other: Member) -> bool:
         return any(event.kind is kind and event.node_id == other.identity.node_id for event in self.events)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110  (the other side is another service, with no event of ours)
-            await asyncio.sleep(0.01)
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from tests.sqlite_files import close_journal
 from tests.unit.smtp_edge.node.worlds import NODE as NODE
 from tests.unit.smtp_edge.node.worlds import NodeWithFakes, Observer, build_world
+from tests.waiting import until
 
 OK = Reply(250, "ok", "2.0.0")
 BODY = b"Subject: hello\r\n\r\nhello\r\n"
@@ -171,13 +172,6 @@ def message(
     )
 
 
-async def until(condition: Callable[[], bool], *, limit_s: float = 5.0) -> None:
-    """Let the loop run until the condition holds; AssertionError after `limit_s`."""
-    async with asyncio.timeout(limit_s):
-        while not condition():  # noqa: ASYNC110  (conditions of fakes have no event)
-            await asyncio.sleep(0.002)
-
-
 async def idle(bench: Bench) -> None:
-    await until(lambda: not bench.store.backlog_counts() or not sum(bench.store.backlog_counts().values()), limit_s=20)
+    await until(lambda: not bench.store.backlog_counts() or not sum(bench.store.backlog_counts().values()))
     await until(lambda: not bench.dispatcher.active_count)

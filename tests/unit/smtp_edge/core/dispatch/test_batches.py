@@ -18,7 +18,8 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop
 from smtp_edge.sinks.engine.blocked import Blocked
 from smtp_edge.sinks.engine.mesh_router import CheckedRoute, MeshRouter
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, ScriptedClient, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, ScriptedClient, message
+from tests.waiting import until
 
 SLOTS = 2
 

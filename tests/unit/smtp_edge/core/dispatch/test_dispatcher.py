@@ -25,8 +25,9 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.blocked import Blocked
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
-from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, message, refused
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
+from tests.waiting import until
 
 
 async def states(bench: Bench) -> list[DeliveryState]:

@@ -14,8 +14,9 @@ from smtp_edge.core.dispatch import fetch
 from smtp_edge.core.dispatch.settle import commit
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.waiting import until
 
 
 @pytest.fixture(autouse=True)

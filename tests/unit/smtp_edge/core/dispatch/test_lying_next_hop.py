@@ -25,7 +25,7 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.testing.ports import find_port
 from tests.support.parts.clients import build_client
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.core.send.servers import (
     DROP,
     ENDLESS,
@@ -39,6 +39,7 @@ from tests.unit.smtp_edge.core.send.servers import (
     SmtpServer,
     smtp_server,
 )
+from tests.waiting import until
 
 STEPS = ("greeting", "ehlo", "starttls", "mail", "rcpt", "data", "body", "final", "quit")
 LIES = {
@@ -109,7 +110,7 @@ async def relay(folder: Path, server: SmtpServer) -> Counter[str]:
         reply = await bench.acceptor.accept(message(ANN, BOB))
         assert reply.positive
         ended = (bench.counters.relayed, bench.counters.failed)
-        await until(lambda: (bench.counters.relayed, bench.counters.failed) != ended, limit_s=20)
+        await until(lambda: (bench.counters.relayed, bench.counters.failed) != ended)
         while not await over(bench):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     await client.close()

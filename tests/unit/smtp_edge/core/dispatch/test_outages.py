@@ -17,7 +17,8 @@ from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.api import LookupFailed, Message, OutsideServer, ServerOut, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
+from tests.waiting import until
 
 
 class Dependent(Sink):
@@ -60,9 +61,9 @@ async def test_mail_leaves_by_itself_after_an_outage(
     sink = Dependent(event, error)
     async with bench_of(tmp_path, sink) as bench:
         await bench.acceptor.accept(message())
-        await until(lambda: sink.failures > 1, limit_s=20)
+        await until(lambda: sink.failures > 1)
         sink.error = None
-        await until(lambda: bench.counters.relayed == 1, limit_s=20)
+        await until(lambda: bench.counters.relayed == 1)
 
 
 @pytest.mark.parametrize("event", ["expand", "route", "deliver"])
@@ -76,7 +77,7 @@ async def test_mail_expires_in_an_outage_that_outlasts_it(tmp_path: Path, event:
         bench.settings = msgspec.structs.replace(bench.settings, lifetime_s=0.02)
         bench.reload()
         await bench.acceptor.accept(message())
-        await until(lambda: bench.counters.failed > 0, limit_s=20)
+        await until(lambda: bench.counters.failed > 0)
 
 
 async def test_expansions_that_wait_for_a_server_do_not_keep_other_mail_waiting(tmp_path: Path) -> None:
@@ -92,4 +93,4 @@ async def test_expansions_that_wait_for_a_server_do_not_keep_other_mail_waiting(
         for _ in range(AT_ONCE_MAX + 1):
             await bench.acceptor.accept(message("ann@example.org"))
         await bench.acceptor.accept(message("bob@o.test"))
-        await until(lambda: bench.counters.relayed == 1, limit_s=20)
+        await until(lambda: bench.counters.relayed == 1)

@@ -12,7 +12,8 @@ from smtp_edge.core.dispatch import lines
 from smtp_edge.core.dispatch.schedule import sweeper
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.send.attempt import AttemptResult
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused
+from tests.waiting import until
 
 
 async def test_no_attempt_begins_before_the_store_is_sure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

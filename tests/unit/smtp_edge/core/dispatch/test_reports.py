@@ -11,7 +11,8 @@ from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome, Sink
 from smtp_edge.sinks.engine import reports as reports_module
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused
+from tests.waiting import until
 
 
 class Listener(Sink):

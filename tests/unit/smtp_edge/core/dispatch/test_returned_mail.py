@@ -16,7 +16,8 @@ from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.returned_mail import CIRCLING, LOOPING, ReturnedMail, count_visits
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
+from tests.waiting import until
 
 ANN, BOB = "ann@example.net", "bob@example.net"
 MEMBERS = {"a.test", "b.test"}

@@ -26,7 +26,6 @@ from smtp_edge.core.queue.sql.rows import ROWS_TOGETHER
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import MailData
 from tests.sqlite_files import connect_sqlite
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
     build_deferral,
@@ -37,6 +36,7 @@ from tests.unit.smtp_edge.core.queue.builders import (
     wait_outcome,
 )
 from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled
+from tests.waiting import until
 
 
 def build_store(directory: Path, *, entries_max: int = 1000, cut_through: bool = True) -> SQLiteStore:

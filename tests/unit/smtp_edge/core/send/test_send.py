@@ -11,10 +11,10 @@ from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import dialogue, driver
 from smtp_edge.envelope import BodyType
 from tests.support.parts.clients import build_client
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.jobs import job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 
 from smtp_edge.features.applications.recipients import UNKNOWN_S, AnswerCache, Recipients
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
+from tests.waiting import until
 
 MAIL = b"Subject: x\r\n\r\nx\r\n"
 

@@ -26,7 +26,6 @@ from tests.e2e.silent_proxy import SilentProxy
 from tests.support.servers.pgbouncer import pgbouncer
 from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
-from tests.unit.smtp_edge.features.postgres.waiting import until
 
 pytest.importorskip("psycopg")
 from smtp_edge.features.postgres import session
@@ -35,6 +34,7 @@ from smtp_edge.features.postgres.stamps import Stamps
 from smtp_edge.features.postgres.store import PostgresStore
 from smtp_edge.features.postgres.tables import build_script
 from smtp_edge.features.postgres.watch import State
+from tests.waiting import until
 
 real = pytest.mark.peer("initdb")
 _numbers = itertools.count(1)

@@ -10,7 +10,7 @@ import os
 import shutil
 import threading
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -48,14 +48,14 @@ from tests.unit.smtp_edge.core.queue.finding_contract import FindingContract
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store as build_sqlite_store
 from tests.unit.smtp_edge.core.queue.sqlite.stores import open_local, spooled
 from tests.unit.smtp_edge.core.queue.store_contract import ENTRIES_MAX, HISTORY, MakeStore, StoreContract
-from tests.unit.smtp_edge.features.postgres.waiting import claim_all
+from tests.unit.smtp_edge.features.postgres.claiming import claim_all
+from tests.waiting import LIMIT_S, until
 
 psycopg = pytest.importorskip("psycopg")
 postgres_store = pytest.importorskip("smtp_edge.features.postgres.store")
 postgres_writer = pytest.importorskip("smtp_edge.features.postgres.writer")
 PostgresStore = postgres_store.PostgresStore
 pytestmark = pytest.mark.peer("initdb")
-LIMIT_S = 60.0
 _numbers = itertools.count(1)
 
 
@@ -111,12 +111,6 @@ async def store(server: PostgreSQL, name: str, tmp_path: Path) -> AsyncIterator[
     await store.open()
     yield store
     await store.close()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(LIMIT_S):
-        while not condition():  # noqa: ASYNC110  (there is no event for it)
-            await asyncio.sleep(0.01)
 
 
 def count(server: PostgreSQL, name: str) -> Totals:

@@ -22,7 +22,7 @@ from tests.support.servers.pgbouncer import pgbouncer
 from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.stores import open_local, read_all, spooled
-from tests.unit.smtp_edge.features.postgres.waiting import until
+from tests.waiting import until
 
 pytest.importorskip("psycopg")
 

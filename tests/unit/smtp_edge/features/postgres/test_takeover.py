@@ -30,7 +30,8 @@ from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
 from tests.unit.smtp_edge.core.queue.custody_contract import build_transfer
 from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled
-from tests.unit.smtp_edge.features.postgres.waiting import LIMIT_S, claim_all, until
+from tests.unit.smtp_edge.features.postgres.claiming import claim_all
+from tests.waiting import LIMIT_S, until
 
 pytest.importorskip("psycopg")
 _numbers = itertools.count(1)

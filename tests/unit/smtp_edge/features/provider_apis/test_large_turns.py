@@ -7,8 +7,8 @@ import asyncio
 from router.decision import OutcomeKind
 from router.reading import Silence, Step
 from smtp_edge.features.provider_apis.large_turns import LargeTurns
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.jobs import job
+from tests.waiting import until
 
 LARGE = job(body=b"Subject: Large\r\n\r\n" + b"x" * 1_100_000 + b"\r\n")
 

@@ -23,7 +23,7 @@ from smtp_edge.setup.new_node.container import find_misspelt, write_configuratio
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 from smtp_edge.testing.ports import find_port
 from tests.support.servers.certificates import issue
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 
 def configure(folder: Path, **variables: str) -> Settings:
@@ -107,7 +107,7 @@ async def test_a_running_node_follows_the_files_of_its_variables(folder: Path, m
         assert load_configuration(config)[0].listener == node.settings.listener
         write(NETWORKS="192.0.2.0/24", USERS="robert:2")
         await notice()
-        await until(lambda: str(*node.settings.listener[0].allow_networks) == "192.0.2.0/24", limit_s=60)
+        await until(lambda: str(*node.settings.listener[0].allow_networks) == "192.0.2.0/24")
         assert list(read_users(node.settings.listener[0].auth_users)) == ["robert"]
     finally:
         await node.stop()

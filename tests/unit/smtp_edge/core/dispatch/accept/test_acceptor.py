@@ -22,8 +22,9 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Client, Notify, Recipient, Transfer
 from smtp_edge.reply import NO_SPACE, Reply
-from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, message
 from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.waiting import until
 
 PEER = "b" * 32
 LATER, NO = Reply(450, "later", "4.2.0"), Reply(550, "no", "5.1.1")

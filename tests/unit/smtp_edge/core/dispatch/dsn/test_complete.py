@@ -7,8 +7,9 @@ from pathlib import Path
 
 from smtp_edge.control.queue_transitions import OrderAction
 from tests.unit.smtp_edge.control.queue_orders import Nowhere, order
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
+from tests.waiting import until
 
 BODY = "Subject: x\r\n\r\ngrüne Wiese\r\n".encode()
 RETURNED = b"gr=C3=BCne Wiese"

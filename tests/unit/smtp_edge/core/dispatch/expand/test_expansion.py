@@ -23,7 +23,8 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message, ServerOut, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import BindingRule, parse_rule
-from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, idle, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, idle, message
+from tests.waiting import until
 
 LIST, ANN, BOB, EVE = "list@example.org", "ann@example.org", "bob@o.test", "eve@example.org"
 BOUNCES = "list-bounces@example.org"
@@ -149,7 +150,7 @@ async def test_thousands_of_members_have_a_reverse_path_each_and_one_body(tmp_pa
     members = to(*(f"m{number}@o.test" for number in range(2000)))
     async with bench_of(tmp_path, Table({LIST: Expansion(members, sender=BOUNCES, verp=True)})) as bench:
         await bench.acceptor.accept(message(LIST))
-        await until(lambda: sum(sent(bench).values()) == len(members), limit_s=60)
+        await until(lambda: sum(sent(bench).values()) == len(members))
         assert sent(bench)["list-bounces+m7=o.test@example.org", "m7@o.test"] == 1
         assert max(sent(bench).values()) == 1
         assert len({job.queue_id for _, job in bench.client.attempts}) == 1
@@ -228,7 +229,7 @@ async def test_a_sink_that_fails_lets_the_mail_wait_and_parks_it_in_the_end(
         assert (claim.delivery.state, claim.delivery.class_id) == (DeliveryState.DEFERRED, EXPANSION)
         monkeypatch.setattr(expansion, "SINK_FAILURES_MAX", 2)
         await bench.dispatcher.wake([EXPANSION])
-        await until(lambda: not bench.dispatcher.active_count and len(bench.store.backlog_counts()) == 0, limit_s=10)
+        await until(lambda: not bench.dispatcher.active_count and len(bench.store.backlog_counts()) == 0)
         (claim,) = await bench.store.list()
         assert claim.delivery.state is DeliveryState.HELD
         assert claim.delivery.wait.summary == "sink lists failed (see the log), in 2 attempts"

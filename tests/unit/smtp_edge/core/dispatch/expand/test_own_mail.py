@@ -31,9 +31,10 @@ from tests.unit.smtp_edge.core.dispatch.expand.aliased_mail import (
     alias,
     bench_of,
 )
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, idle, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, idle, message
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
 from tests.unit.smtp_edge.features.applications.dkim_keys import write
+from tests.waiting import until
 
 NOTICE = Mail(ROOT, (Recipient(ROOT),), b"From: root@relay.test\r\n\r\ntext\r\n")
 

@@ -23,8 +23,9 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import RouteRequest, Sink, Unreachable
 from tests.support.simulation.example_meshes import build_engine, host, link, peer, record
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused
 from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.waiting import until
 
 PEER, OTHER, EXIT = "peer:" + "b" * 32, "peer:" + "c" * 32, "host:a"
 DUE = timedelta(minutes=10)

@@ -25,8 +25,9 @@ from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.blocked import Blocked
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
+from tests.waiting import until
 
 BEFORE = RouteTable([RouteRule("default", ("example.org", "o.test"), ("h",))])
 AFTER = RouteTable([RouteRule("org", ("example.org",), ("h",)), RouteRule("other", ("o.test",), ("h",))])

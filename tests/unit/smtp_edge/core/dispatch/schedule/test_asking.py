@@ -13,7 +13,8 @@ from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, message
+from tests.waiting import until
 
 
 class Counting(MeshRouter):

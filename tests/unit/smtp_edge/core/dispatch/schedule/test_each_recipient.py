@@ -13,7 +13,8 @@ from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import each_recipient
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, idle, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, idle, message
+from tests.waiting import until
 
 
 class ByName(Sink):

@@ -7,8 +7,9 @@ from pathlib import Path
 
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused
 from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.waiting import until
 
 
 class ByClass(Sink):

@@ -26,9 +26,10 @@ from smtp_edge.features.applications.header_checks import HeaderChecks
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import build_query
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.stores import open_local
+from tests.waiting import until
 
 HIGH, NORMAL, LOW = Priority
 PEER = "b" * 32

@@ -22,8 +22,9 @@ from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.reply import Reply
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, ScriptedClient, accepted, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, ScriptedClient, accepted, message
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
+from tests.waiting import until
 
 LATER = Reply(451, "later", "4.7.1")
 DEFERRED = AttemptResult(OutcomeKind.MESSAGE_REFUSED, (LATER,), LATER)

@@ -19,7 +19,8 @@ from smtp_edge.envelope import Transfer
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
+from tests.waiting import until
 
 PEER = "b" * 32
 ACCOUNTS = RouteTable(

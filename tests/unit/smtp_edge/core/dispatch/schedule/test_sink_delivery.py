@@ -20,7 +20,8 @@ from smtp_edge.sinks.api import Delivery, Quarantine, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.delivery_answers import DELIVERED
 from smtp_edge.sinks.engine.rules import ALWAYS, BindingRule, parse_rule
-from tests.unit.smtp_edge.core.dispatch.fakes import BODY, Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import BODY, Bench, Ordered, message
+from tests.waiting import until
 
 ANN, BOB = "ann@example.org", "bob@example.org"
 FULL = Reply(452, "mailbox full", "4.2.2")

@@ -13,8 +13,9 @@ from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.long_form import FULL
 from tests.support.parts.clients import build_client
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.core.send.slow_servers import Slow, slow_server
+from tests.waiting import until
 
 SLOW_S, QUICK_S = 30.0, 0.5
 PATIENT = QueueSettings(free_bytes_min=0, active_max=400)
@@ -81,6 +82,6 @@ async def test_a_host_that_thinks_long_after_the_final_dot_gets_one_copy(tmp_pat
     async with slow_server(slow) as port, Bench(tmp_path, Ordered("host:slow"), client=client) as bench:
         bench.targets["host:slow"] = DeliveryTarget(Hop.parse("host:slow"), "127.0.0.1", port, tls="none")
         await bench.acceptor.accept(message())
-        await until(lambda: bench.counters.relayed + bench.counters.deferred > 0, limit_s=30)
+        await until(lambda: bench.counters.relayed + bench.counters.deferred > 0)
         assert (bench.counters.relayed, slow.bodies) == (1, 1)
     await client.close()

@@ -18,7 +18,8 @@ from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import chain
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
+from tests.waiting import until
 
 SLOW, FIRST = "slow@example.org", "Q00000000001"
 OPEN = "a route sink has not answered yet"

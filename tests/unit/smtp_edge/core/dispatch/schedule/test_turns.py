@@ -14,8 +14,9 @@ from router.priority import Priority
 from smtp_edge.core.dispatch import lines
 from smtp_edge.core.dispatch.schedule import blocked_queues, sweeper
 from smtp_edge.core.queue.entry import NewEntry
-from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused, until
+from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused
 from tests.unit.smtp_edge.core.queue.builders import build_new
+from tests.waiting import until
 
 HIGH, NORMAL, LOW = Priority
 

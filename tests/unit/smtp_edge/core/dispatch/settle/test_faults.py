@@ -21,8 +21,9 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryTarget
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Message, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, message, until
+from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, message
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
+from tests.waiting import until
 
 GONE = Reply(550, "no such user", "5.1.1")
 REASON = "internal error: planted, in 4 attempts"

@@ -31,7 +31,7 @@ from tests.support.parts.listening import (
     open_listener,
     write_certificate,
 )
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 DEFAULT_LIMITS = LimitsSettings()
 

@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from tests.support.parts.listening import open_listener
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -24,16 +24,11 @@ from tests.support.parts.listening import OpenListener, open_listener, write_cer
 from tests.support.servers.certificates import DAY, NOW, Pair, issue
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
+from tests.waiting import until
 
 HOST = "localhost"
 AUTHORITY = issue("authority", ca=True)
 PATIENCE_S = 5
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 @asynccontextmanager

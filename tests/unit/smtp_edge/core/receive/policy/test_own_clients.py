@@ -19,7 +19,7 @@ from smtp_edge.core.receive.policy.own_refusals import CLIENTS_MAX, SHOWN_S, Own
 from smtp_edge.envelope import Client
 from smtp_edge.reply import LOCAL_ERROR, Reply
 from tests.support.parts.listening import HOSTNAME, QUEUE, RawClient, open_listener
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 OWN, OTHER_OWN, STRANGER = "127.0.0.1", "127.0.0.2", "127.0.9.9"
 

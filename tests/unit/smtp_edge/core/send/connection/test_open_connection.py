@@ -14,10 +14,10 @@ from smtp_edge.core.send.connection.reply_stream import ReplyStream
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType
 from tests.support.parts.clients import build_client
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, BODY, HOST, PREFIX, codes, job, some, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, SLOW, Script, smtp_server
+from tests.waiting import until
 
 PEER = Hop.parse(f"peer:{'ab' * 16}")
 

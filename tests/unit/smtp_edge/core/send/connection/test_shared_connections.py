@@ -17,11 +17,11 @@ from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.core.send.connection import pool, reply_stream
 from smtp_edge.core.send.tls.mta_sts import Mode, MtaStsPolicy
 from tests.support.servers.certificates import issue, row, server_context, tlsa
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.mx_lab import ACCEPTED, PROMISES, Keys, Lab, Policies, bodies, lab
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_servers
+from tests.waiting import until
 
 HOSTS: dict[str, Sequence[str]] = {"a.test A": ["127.0.0.1"], "b.test A": ["127.0.0.2"]}
 ONE_HOST = {**HOSTS, "lax.test MX": ["10 a.test."], "strict.test MX": ["10 a.test."]}
@@ -93,7 +93,7 @@ async def test_a_new_connection_waits_for_its_own_address_to_answer_quit(monkeyp
     async with smtp_servers(Script(quit=HANG)) as (server,), lab(records, server.port, mx=mx) as made:
         await made.send("one.test")
         sending = asyncio.create_task(made.send("two.test"))
-        await until(lambda: "QUIT" in server.seen.commands, limit_s=20)
+        await until(lambda: "QUIT" in server.seen.commands)
         await asyncio.wait([sending], timeout=0.1)
         sending.cancel()
         assert server.seen.connections == 1
@@ -110,7 +110,7 @@ async def test_a_closed_connection_is_released_although_its_host_never_ends_tls(
         context = ssl.create_default_context(cafile=keys.ca)
         await asyncio.gather(stream.secure(context, "a.test"), asyncio.to_thread(host.do_handshake))
         stream.close()
-        await until(lambda: ours.fileno() < 0, limit_s=20)
+        await until(lambda: ours.fileno() < 0)
 
 
 @pytest.mark.parametrize("policy", ["mta-sts", "mta-sts for another host", "dane", "verified", "other name"])

@@ -15,11 +15,11 @@ from smtp_edge.core.send.connection.reply_stream import ReplyStream
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import driver, pipelines
 from tests.support.parts.clients import build_client
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.jobs import BODY, HOST, PREFIX, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
+from tests.waiting import until
 
 ACCEPTED, CANCELLED, REFUSED = OutcomeKind.ACCEPTED, OutcomeKind.CANCELLED, OutcomeKind.MESSAGE_REFUSED
 MESSAGE, ENVELOPE_OK = PREFIX + BODY + b".\r\n", "250 sender\r\n250 recipient\r\n354 go on"

@@ -23,9 +23,9 @@ from smtp_edge.envelope import Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from tests.support.parts.clients import build_client
 from tests.support.parts.listening import OpenListener, RawClient, build_identity, open_peer_listener
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.core.send.jobs import BODY, PREFIX, job
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
+from tests.waiting import until
 
 QUEUED = Reply(250, "Ok: queued as Q1; backlog default=3", "2.0.0")
 

@@ -12,7 +12,7 @@ from smtp_edge.base.dns.client import DnsClient
 from smtp_edge.features.applications.authres.sink import AuthRes
 from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.core.dispatch.fakes import until
+from tests.waiting import until
 
 
 class Resolver:
@@ -55,7 +55,7 @@ async def test_checks_that_wait_for_the_dns_leave_their_turn_to_other_mail(resol
     sink.start = sink.stop = lambda: asyncio.sleep(0)  # type: ignore[method-assign]  # the sessions share one start
     binding = Binding("authres", sink)
     slow = [asyncio.create_task(check(binding, "slow.test")) for _ in range(3)]
-    await until(lambda: len(resolver.waiting) == 3, limit_s=20)
+    await until(lambda: len(resolver.waiting) == 3)
     assert await check(binding, "good.test") == ""
     resolver.thawed.set()
     assert await asyncio.gather(*slow) == [""] * 3

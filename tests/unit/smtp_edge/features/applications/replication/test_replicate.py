@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -19,6 +19,7 @@ from smtp_edge.features.applications.replication.table_changes import build_mess
 from smtp_edge.sinks.api import Mail, Quarantine
 from tests.unit.smtp_edge.features.applications.deliveries import build_delivery
 from tests.unit.smtp_edge.features.applications.places import TABLES, Place
+from tests.waiting import until
 
 TO, SENDER = "apply@b.replication", "admin@a.replication"
 READ = "SELECT id, name, price, good, more FROM parts ORDER BY id"
@@ -50,12 +51,6 @@ def sender_of(place: Place, **settings: object) -> Replicate:
     sink = Replicate(**(given | more | settings))  # type: ignore[arg-type]
     sink.node = Node()
     return sink
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110  (another task makes it true)
-            await asyncio.sleep(0.01)
 
 
 async def send_all(sink: Replicate, place: Place) -> list[Mail]:

@@ -15,7 +15,6 @@ from smtp_edge.features.applications import sql
 from smtp_edge.features.applications.sql import Sql
 from smtp_edge.sinks.testing import deliver
 from tests.sqlite_files import connect_sqlite
-from tests.unit.smtp_edge.core.dispatch.fakes import until
 from tests.unit.smtp_edge.features.applications.storing.sql_killed import KILL_STEPS, check_kills
 from tests.unit.smtp_edge.features.applications.storing.store_contract import (
     ANN,
@@ -27,6 +26,7 @@ from tests.unit.smtp_edge.features.applications.storing.store_contract import (
     delivery_of,
     spooled_delivery,
 )
+from tests.waiting import until
 
 
 class SQLiteShelf:
@@ -79,7 +79,7 @@ async def test_a_database_that_is_not_there_lets_mail_wait_until_it_is(tmp_path:
     shelf = SQLiteShelf(folder / "mail.db", mailboxes="any")
     await shelf.sink.start()
     assert await codes(shelf.sink, await delivery_of(ANN)) == [451]
-    await until(lambda: bool(problems.current()), limit_s=30)
+    await until(lambda: bool(problems.current()))
     assert "mail.db is out" in problems.current()[0].text
     folder.mkdir()
     assert await codes(shelf.sink, await delivery_of(ANN)) == [250]
