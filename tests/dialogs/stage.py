@@ -41,8 +41,8 @@ from tests.support.parts.listening import (
     open_peer_listener,
     write_certificate,
 )
+from tests.waiting import LIMIT_S
 
-PATIENCE_S = 5.0
 CRUMBS_MAX = 200
 """Pieces into which a segment is cut: single bytes if it is no longer than that."""
 
@@ -172,7 +172,7 @@ async def _open(script: Script, door: Open, directory: Path, scenery: Scenery) -
 
 async def _wait_clean(memory: ReceiveMemory, incoming: Path) -> None:
     """Whatever was said and however it ended, nothing of half a message stays: a moment later, for a file."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(LIMIT_S):
         while memory.kept_bytes or any(incoming.glob("*")):  # noqa: ASYNC110, ASYNC240
             await asyncio.sleep(0.005)
 
@@ -200,11 +200,11 @@ class Player:
         self._acceptor = place.acceptor
         try:
             for number, step in self._script.steps:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(LIMIT_S):
                     fault = await self._do(step)
                 assert fault is None, f"{self._script.path}, line {number}: {fault}"
             if not self._script.ends_itself:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(LIMIT_S):
                     await self._take_leave()
         except TimeoutError:
             raise AssertionError(f"{self._script.path}, line {number}: waited in vain for {step}") from None

@@ -7,10 +7,20 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.waiting import LIMIT_S
+
 
 @pytest.fixture(scope="package", autouse=True)
 def _no_public_authorities() -> Iterator[None]:
     """Hide the system's file of certificate authorities. No test needs it, and each TLS context would parse it anew."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SSL_CERT_FILE", os.devnull)
+        yield
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _patient_admin_calls() -> Iterator[None]:
+    """Give admin calls as much time as other waits."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("smtp_edge.admin.client.node_client.TIMEOUT_S", LIMIT_S)
         yield

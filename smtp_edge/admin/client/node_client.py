@@ -53,8 +53,9 @@ class _Channel:
         """Return the function that makes the call at `path`, which is `/SERVICE/METHOD`."""
         method = path.rpartition("/")[2]
 
-        def call(request: Request, timeout: float = TIMEOUT_S) -> Response:
-            return response_deserializer(self._send(method, request_serializer(request), timeout))
+        def call(request: Request, timeout: float | None = None) -> Response:
+            timeout_s = TIMEOUT_S if timeout is None else timeout
+            return response_deserializer(self._send(method, request_serializer(request), timeout_s))
 
         return call
 

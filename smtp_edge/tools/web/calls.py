@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 
 from smtp_edge.admin.client.answers import will_learn
 from smtp_edge.admin.client.connection import METHODS
-from smtp_edge.admin.client.node_client import TIMEOUT_S, NodeClient
+from smtp_edge.admin.client.node_client import NodeClient
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
 
@@ -40,7 +40,7 @@ class ListedCall(NamedTuple):
     """How the console makes one admin call."""
 
     reach: Reach
-    timeout_s: float = TIMEOUT_S
+    timeout_s: float | None = None
 
 
 CALLS = {

@@ -25,6 +25,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain
+from tests.waiting import LIMIT_S
 
 HOSTNAME = "relay.test"
 INLINE_BYTES_MAX = 10_000
@@ -120,7 +121,7 @@ class RawClient:
     async def reply(self) -> str:
         """One reply; its lines joined by LF, empty at the end of the connection."""
         lines: list[str] = []
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while True:
                 line = (await self.reader.readline()).decode().rstrip("\r\n")
                 lines.append(line)

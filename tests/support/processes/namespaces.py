@@ -16,6 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
 from typing import Self, TypeVar
 
+from tests.waiting import LIMIT_S
+
 T = TypeVar("T")
 
 _numbers = itertools.count(1)
@@ -41,7 +43,7 @@ def unavailable() -> str:
 
 def ip(*words: str) -> None:
     """Run ip(8); CalledProcessError with its stderr."""
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True, timeout=10)
+    subprocess.run(["ip", *words], check=True, capture_output=True, text=True, timeout=LIMIT_S)
 
 
 def call_inside(name: str, function: Callable[[], T]) -> T:
@@ -86,7 +88,7 @@ class Names:
     def close(self) -> None:
         """Remove all, with the interfaces in them. Processes must have ended before."""
         for name in reversed(self._made):
-            subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True, timeout=10)
+            subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True, timeout=LIMIT_S)
         self._made.clear()
 
 

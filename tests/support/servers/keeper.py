@@ -14,6 +14,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from types import TracebackType
 
+from tests.waiting import LIMIT_S
+
 RECEIVED = re.compile(rb"Received: from [^;]*;\r\n\t[^\r\n]*\r\n")
 KEYWORDS = ("PIPELINING", "SIZE 200000000", "8BITMIME", "SMTPUTF8", "ENHANCEDSTATUSCODES")
 PARAMETERS = {"SIZE": "SIZE", "BODY": "8BITMIME", "SMTPUTF8": "SMTPUTF8"}
@@ -116,7 +118,7 @@ class Keeper:
     ) -> None:
         self._server.shutdown()
         self._server.server_close()
-        self._thread.join(5)
+        self._thread.join(LIMIT_S)
 
 
 class _Server(socketserver.ThreadingTCPServer):

@@ -21,7 +21,7 @@ from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.service import GossipError
 from smtp_edge.testing.ports import find_port
 from tests.unit.gossip.loopback_nodes import Node, running, three
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 
 @pytest.fixture
@@ -198,7 +198,7 @@ async def test_a_caller_without_a_certificate_gets_no_session(tmp_path: Path, au
     async with running(node):
         try:
             reader, writer = await asyncio.open_connection(host, int(port), ssl=context)
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(LIMIT_S):
                 while await reader.read(4096):  # until the server hangs up
                     pass
             writer.close()

@@ -16,6 +16,7 @@ from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.core.queue.entry import ClassBacklog, QueueSummary
 from smtp_edge.setup.reload import ActiveConfiguration
 from tests.unit.smtp_edge.admin.views import STATS
+from tests.waiting import LIMIT_S
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 SAMPLE = MetricsSample(
@@ -70,7 +71,7 @@ async def get(address: str, path: str = "/metrics", method: str = "GET", accept:
     def work() -> tuple[int, str, str]:
         request = Request(f"http://{address}{path}", method=method, headers={"Accept": accept} if accept else {})
         try:
-            with build_opener(ProxyHandler({})).open(request, timeout=10) as answer:
+            with build_opener(ProxyHandler({})).open(request, timeout=LIMIT_S) as answer:
                 return answer.status, answer.headers["Content-Type"], answer.read().decode()
         except HTTPError as error:
             with error:

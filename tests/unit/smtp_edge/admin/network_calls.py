@@ -11,6 +11,7 @@ from gossip.pki.identity import Identity
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.unit.smtp_edge.admin.views import Served
+from tests.waiting import LIMIT_S
 
 
 def port_of(served: Served) -> str:
@@ -35,5 +36,5 @@ def call_over_tls(served: Served, caller: Identity | None) -> pb.GetStatusRespon
     )
     options = [("grpc.ssl_target_name_override", f"{own.node_id}.smtpmesh"), ("grpc.enable_http_proxy", 0)]
     with grpc.secure_channel(f"127.0.0.1:{port_of(served)}", credentials, options=options) as channel:
-        answer: pb.GetStatusResponse = pb_grpc.AdminStub(channel).GetStatus(pb.GetStatusRequest(), timeout=5)
+        answer: pb.GetStatusResponse = pb_grpc.AdminStub(channel).GetStatus(pb.GetStatusRequest(), timeout=LIMIT_S)
         return answer

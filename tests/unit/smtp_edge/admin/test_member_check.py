@@ -16,6 +16,7 @@ from gossip.pki.identity import Authority, Identity, certificate_der
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.unit.smtp_edge.admin.views import FakeView, Served, make_identity
+from tests.waiting import LIMIT_S
 
 
 @pytest.fixture
@@ -41,12 +42,12 @@ def test_a_member_is_answered_in_one_message_and_in_streams(
     networked: Served, authority: Authority, tmp_path: Path
 ) -> None:
     with channel(networked, make_identity(tmp_path, "caller", authority)) as opened:
-        assert pb_grpc.AdminStub(opened).GetStatus(pb.GetStatusRequest(), timeout=5).name == "relay-a"
-        watched = health_pb2_grpc.HealthStub(opened).Watch(health_pb2.HealthCheckRequest(), timeout=5)
+        assert pb_grpc.AdminStub(opened).GetStatus(pb.GetStatusRequest(), timeout=LIMIT_S).name == "relay-a"
+        watched = health_pb2_grpc.HealthStub(opened).Watch(health_pb2.HealthCheckRequest(), timeout=LIMIT_S)
         assert next(watched).status == health_pb2.HealthCheckResponse.SERVING
         watched.cancel()
         question = reflection_pb2.ServerReflectionRequest(list_services="")
-        told = reflection_pb2_grpc.ServerReflectionStub(opened).ServerReflectionInfo(iter([question]), timeout=5)
+        told = reflection_pb2_grpc.ServerReflectionStub(opened).ServerReflectionInfo(iter([question]), timeout=LIMIT_S)
         assert next(told).list_services_response.service
 
 
@@ -58,18 +59,18 @@ def test_a_revoked_member_is_refused_every_call_with_the_reason(
     own.apply_revocation(authority.revoke(thief.node_id, at=datetime.now(UTC), reason="stolen"))
     with channel(networked, thief) as opened:
         with pytest.raises(grpc.RpcError) as caught:
-            pb_grpc.AdminStub(opened).GetStatus(pb.GetStatusRequest(), timeout=5)
+            pb_grpc.AdminStub(opened).GetStatus(pb.GetStatusRequest(), timeout=LIMIT_S)
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         assert caught.value.details() == (f"not a member of this cluster: the node {thief.node_id} was revoked: stolen")
         with pytest.raises(grpc.RpcError) as caught:
-            next(health_pb2_grpc.HealthStub(opened).Watch(health_pb2.HealthCheckRequest(), timeout=5))
+            next(health_pb2_grpc.HealthStub(opened).Watch(health_pb2.HealthCheckRequest(), timeout=LIMIT_S))
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
 def test_a_renewed_certificate_is_shown_from_the_next_handshake_on(networked: Served, authority: Authority) -> None:
     own, address = networked.view.identity, ("127.0.0.1", int(networked.address.rpartition(":")[2]))
-    before = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(address, timeout=5))
+    before = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(address, timeout=LIMIT_S))
     assert before == own.certificate_der
     renewed = authority.renew(own.certificate_der, at=datetime.now(UTC), days=30)
     own.renew(Identity(own.ca_pem, renewed, own.key_pem))
-    assert ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(address, timeout=5)) == certificate_der(renewed)
+    assert ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(address, timeout=LIMIT_S)) == certificate_der(renewed)

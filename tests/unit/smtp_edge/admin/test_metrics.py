@@ -33,6 +33,7 @@ from smtp_edge.testing.ports import find_ports
 from tests.unit.smtp_edge.admin.metric_samples import AT, SAMPLE, get
 from tests.unit.smtp_edge.admin.views import NOW, STATS, FakeView, make_identity
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
+from tests.waiting import LIMIT_S
 
 Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
@@ -291,7 +292,7 @@ async def send(address: str, raw: bytes) -> bytes:
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(raw)
     try:
-        return await asyncio.wait_for(reader.read(), 10)
+        return await asyncio.wait_for(reader.read(), LIMIT_S)
     finally:
         writer.close()
 
@@ -403,7 +404,7 @@ async def test_connections_that_say_nothing_take_a_bounded_number_of_places(addr
     assert (await send(address, b"")).startswith(b"HTTP/1.1 503 ")
     for _, writer in silent:
         writer.close()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         while (await get(address))[0] != 200:  # noqa: ASYNC110  (the server tells nobody that a place is free)
             await asyncio.sleep(0.01)
 
@@ -427,7 +428,7 @@ async def test_the_server_stops_while_a_client_is_connected(view: FakeView) -> N
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(b"GET /metr")
     await asyncio.sleep(0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         await server.stop()
         assert await reader.read() == b""
     writer.close()

@@ -20,6 +20,7 @@ from smtp_edge.auth.api import AuthUnavailable
 from smtp_edge.auth.dovecot import Dovecot
 from smtp_edge.envelope import Client
 from tests.conftest import find_command
+from tests.waiting import LIMIT_S
 
 CLIENT = Client("192.0.2.7", tls="TLSv1.3")
 CONFIGURATION = """\
@@ -68,13 +69,13 @@ def socket(request: pytest.FixtureRequest) -> Iterator[Path]:
     (folder / "users").write_text("sue:secret\n")
     process = subprocess.Popen([find_command("dovecot") or "dovecot", "-F", "-c", str(folder / "dovecot.conf")])
     try:
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + LIMIT_S
         while not (folder / "run" / "auth-client").exists() and time.monotonic() < deadline:
             time.sleep(0.02)
         yield folder / "run" / "auth-client"
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(LIMIT_S)
         shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -175,7 +176,7 @@ async def test_answers_may_come_in_any_order_and_none_is_taken_for_another(tmp_p
         return b"FAIL\t%s\tuser=b\nOK\t%s\tuser=a\n" % (asked[1], asked[0])
 
     async with liar(tmp_path, HELLO, reply) as dovecot:
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             both = await asyncio.gather(dovecot.verify("a", "x", CLIENT), dovecot.verify("b", "x", CLIENT))
         assert both == ["a", None]
 

@@ -31,6 +31,7 @@ from tests.support.parts.listening import (
     open_peer_listener,
 )
 from tests.support.parts.session_harness import TLS, SessionOrdeal
+from tests.waiting import LIMIT_S
 
 HERE = __name__
 FREE = {"EXPN", "TURN", "ETRN", "SEND", "SOML", "SAML", "XCLIENT", "XFORWARD"}
@@ -164,6 +165,6 @@ async def test_a_session_keeps_the_sinks_whose_commands_it_knows(tmp_path: Path)
         assert await other.say("XPEER") == "250 known"
         assert not sink.stopped
         await other.say("QUIT")
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             await retiring
         assert sink.stopped

@@ -42,6 +42,7 @@ from tests.support.parts.listening import (
     open_listener,
 )
 from tests.unit.smtp_edge.core.dispatch.fakes import message as received_message
+from tests.waiting import LIMIT_S
 
 ANN, BOB = "ann@example.org", "bob@example.com"
 MAIL = b"Subject: hi\r\n\r\nbody\r\n"
@@ -98,7 +99,7 @@ async def door(directory: Path, *bindings: Binding, **settings: object) -> Async
     around = SharedListenerOptions(HOSTNAME, QUEUE, sinks=chain)
     async with open_listener(directory, around, **settings) as opened:
         yield opened
-    await asyncio.wait_for(chain.retire(), 5)
+    await asyncio.wait_for(chain.retire(), LIMIT_S)
 
 
 def bound(sink: Sink, rule: str = "", **more: object) -> Binding:
@@ -425,7 +426,7 @@ async def test_a_chain_that_is_replaced_stops_with_its_last_session(tmp_path: Pa
         assert b"X-Seen" in (opened.acceptor.messages[0].data.inline or b"")
         assert stopped == []
         await client.say("QUIT")
-        await asyncio.wait_for(retiring, 5)
+        await asyncio.wait_for(retiring, LIMIT_S)
         assert stopped == ["stopped"]
 
 

@@ -15,8 +15,7 @@ from smtp_edge.testing import stand_in
 from smtp_edge.testing.faults import Faults, HangRule, HostReply
 from smtp_edge.testing.stand_in import StandIn, parse_arguments
 from smtp_edge.tools.demo.submit import build_message, stuff
-
-DEADLINE_S = 10.0
+from tests.waiting import LIMIT_S
 
 
 class Client:
@@ -28,7 +27,7 @@ class Client:
     async def reply(self) -> str:
         lines = []
         while True:
-            line = (await asyncio.wait_for(self.reader.readline(), DEADLINE_S)).decode().rstrip()
+            line = (await asyncio.wait_for(self.reader.readline(), LIMIT_S)).decode().rstrip()
             lines.append(line)
             if line[3:4] != "-":
                 return "\n".join(lines)
@@ -110,7 +109,7 @@ async def test_a_client_that_left_after_its_final_dot_has_delivered(bench: Bench
     client.writer.write(stuff(build_message("m-2")))
     await client.writer.drain()
     client.writer.close()
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(LIMIT_S):
         while not bench.records():  # noqa: ASYNC110 the other side is the file
             await asyncio.sleep(0)
     assert bench.records()[0]["id"] == "m-2"
@@ -178,7 +177,7 @@ async def test_a_greylisted_recipient_is_taken_later(bench: Bench) -> None:
     await client.ask("EHLO x")
     await client.ask("MAIL FROM:<a@b>")
     assert await client.ask("RCPT TO:<later@x.test>") == "451 4.7.1 Greylisted, come back later"
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(LIMIT_S):
         while (await client.ask("RCPT TO:<later@x.test>")).startswith("451"):  # noqa: ASYNC110  (a client may poll)
             await asyncio.sleep(0.01)
     assert await client.ask("RCPT TO:<other@x.test>") == "250 2.1.5 Ok"

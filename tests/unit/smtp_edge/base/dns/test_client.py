@@ -26,7 +26,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime import outside_server
 from smtp_edge.config.values.endpoints import Endpoint
 from tests.support.servers.names import SERVFAIL, Server, Table
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 RECORDS = {"good.test MX": ["10 mx.test."], "alias.test CNAME": ["good.test."], "broken.test": SERVFAIL}
 MX = (MxRecord(10, "mx.test."),)
@@ -143,7 +143,7 @@ async def test_a_late_answer_ends_the_turn_of_a_silent_server(serve: Serve, monk
     lookup = asyncio.create_task(client.lookup("good.test", "MX"))
     await until(lambda: bool(held and silent.names))
     held[0]()
-    assert (await asyncio.wait_for(lookup, 5)).records == MX
+    assert (await asyncio.wait_for(lookup, LIMIT_S)).records == MX
 
 
 async def test_a_broken_domain_is_not_blamed_on_the_resolver(serve: Serve) -> None:

@@ -19,6 +19,7 @@ from dns.rdatatype import RdataType
 from smtp_edge.base.dns.exchange import Exchange, Question
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.testing.ports import find_port
+from tests.waiting import LIMIT_S
 
 QUESTION = Question(dns.name.from_text("good.test"), RdataType.A)
 QUERY = dns.message.make_query(*QUESTION, id=7).to_wire()
@@ -133,7 +134,7 @@ async def test_formerr_gets_one_retry_without_edns(server: socket.socket, code: 
         first, client = await receive(server)
         bare_formerr = first[:2] + b"\x81\x01" + bytes(8)
         server.sendto(bare_formerr, client)
-        second, _ = await asyncio.wait_for(receive(server), 10)
+        second, _ = await asyncio.wait_for(receive(server), LIMIT_S)
         response = respond(second)
         response.set_rcode(code)
         server.sendto(bare_formerr, client)

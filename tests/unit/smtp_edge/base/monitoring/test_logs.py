@@ -27,6 +27,7 @@ from smtp_edge.base.monitoring.logs import (
     record_writer,
     round_s,
 )
+from tests.waiting import LIMIT_S
 
 
 class FullDisk(io.StringIO):
@@ -82,12 +83,12 @@ async def test_lines_are_gathered_for_a_moment() -> None:
     out.info("one")
     out.debug("two")
     assert stream.getvalue() == ""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         while not stream.getvalue():  # noqa: ASYNC110
             await asyncio.sleep(GATHER_S)
     assert stream.getvalue() == "one\ntwo\n"
     out.info("three")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         while "three" not in stream.getvalue():  # noqa: ASYNC110
             await asyncio.sleep(GATHER_S)
 
@@ -129,7 +130,7 @@ def test_a_loop_that_has_ended_holds_nothing_back() -> None:
 
     async def say_more() -> None:
         out.info("two")
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(LIMIT_S):
             while not stream.getvalue():  # noqa: ASYNC110
                 await asyncio.sleep(GATHER_S)
 

@@ -9,6 +9,7 @@ from functools import partial
 from unittest import mock
 
 from smtp_edge.base.runtime.batched_calls import CALLS_MAX, run_batched
+from tests.waiting import LIMIT_S
 
 
 async def test_calls_share_jobs_of_a_bounded_size_and_keep_their_results() -> None:
@@ -37,7 +38,7 @@ async def test_a_call_that_fails_or_is_cancelled_does_not_affect_the_others() ->
     calls = [asyncio.create_task(run_batched(partial(int, text))) for text in ("1", "x", "3")]
     await asyncio.sleep(0)
     calls[0].cancel()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(LIMIT_S):
         cancelled, failed, result = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(cancelled, asyncio.CancelledError)
     assert isinstance(failed, ValueError)

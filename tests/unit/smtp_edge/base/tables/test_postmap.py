@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.sinks.api import Tables
+from tests.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postmap")]
 SEEDS = range(int(os.environ.get("POSTMAP_SEEDS", "15")))
@@ -85,6 +86,6 @@ async def test_values_are_those_of_postmap(tmp_path: Path, kind: str, generate: 
 
 
 def run(command: list[str], text: str) -> str:
-    done = subprocess.run(command, input=f"{text}\n", capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(command, input=f"{text}\n", capture_output=True, text=True, timeout=LIMIT_S, check=False)
     assert "fatal" not in done.stderr
     return done.stdout

@@ -24,6 +24,7 @@ from tests.support.parts.listening import write_certificate
 from tests.unit.smtp_edge.admin.views import Served
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
+from tests.waiting import LIMIT_S
 
 
 @contextmanager
@@ -42,12 +43,12 @@ def serving(script: Script | None = None, *, implicit: ssl.SSLContext | None = N
 
     thread = threading.Thread(target=loop.run_until_complete, args=(serve(),), daemon=True)
     thread.start()
-    started.wait(10)
+    started.wait(LIMIT_S)
     try:
         yield found[0]
     finally:
         loop.call_soon_threadsafe(over.set)
-        thread.join(10)
+        thread.join(LIMIT_S)
         loop.run_until_complete(loop.shutdown_asyncgens())
         loop.close()
 

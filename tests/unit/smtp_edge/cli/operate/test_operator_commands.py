@@ -30,6 +30,7 @@ from tests.unit.smtp_edge.admin.network_calls import call_over_tls, network_addr
 from tests.unit.smtp_edge.admin.views import PEER, FakeView, Served, make_identity
 from tests.unit.smtp_edge.cli.invocations import ask, cells, show
 from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new, hold
+from tests.waiting import LIMIT_S
 
 
 @pytest.fixture(autouse=True)
@@ -289,11 +290,11 @@ def test_over_the_network_a_member_may_look_and_not_order(
 ) -> None:
     channel, asked = stub(networked, tmp_path, "relay-b", authority)
     with channel:
-        assert asked.GetOrders(pb.GetOrdersRequest(), timeout=5).node_name == "relay-a"
-        asked.GetDrain(pb.GetDrainRequest(), timeout=5)
+        assert asked.GetOrders(pb.GetOrdersRequest(), timeout=LIMIT_S).node_name == "relay-a"
+        asked.GetDrain(pb.GetDrainRequest(), timeout=LIMIT_S)
         for method, request in CHANGES:
             with pytest.raises(grpc.RpcError) as caught:
-                getattr(asked, method)(request, timeout=5)
+                getattr(asked, method)(request, timeout=LIMIT_S)
             assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED, method
             assert caught.value.details() == (
                 "relay-b may read, but not change anything: admin.operators of this node lists ops"
@@ -307,8 +308,8 @@ def test_over_the_network_an_operator_may_order_and_is_named(
     channel, asked = stub(networked, tmp_path, "ops", authority)
     with channel:
         for method, request in CHANGES:
-            getattr(asked, method)(request, timeout=5)
-        asked.DrainNode(pb.DrainNodeRequest(), timeout=5)
+            getattr(asked, method)(request, timeout=LIMIT_S)
+        asked.DrainNode(pb.DrainNodeRequest(), timeout=LIMIT_S)
     drain = networked.view.overrides.orders.drain
     assert drain is not None
     assert drain.by == "ops"
@@ -327,7 +328,7 @@ def test_an_operator_may_be_named_by_the_id_of_its_key(authority: Authority, tmp
         credentials = grpc.ssl_channel_credentials(own.ca_pem, caller.key_pem, caller.certificate_pem)
         options = [("grpc.ssl_target_name_override", f"{own.node_id}.smtpmesh"), ("grpc.enable_http_proxy", 0)]
         with grpc.secure_channel(f"127.0.0.1:{served.address.rpartition(':')[2]}", credentials, options) as channel:
-            assert pb_grpc.AdminStub(channel).DrainNode(pb.DrainNodeRequest(), timeout=5).changed
+            assert pb_grpc.AdminStub(channel).DrainNode(pb.DrainNodeRequest(), timeout=LIMIT_S).changed
     finally:
         served.close()
 

@@ -21,6 +21,7 @@ from smtp_edge.node.events import BACKLOG_MAX, SUBSCRIBERS_MAX
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.unit.smtp_edge.admin.views import OTHER, PEER, FakeView, Served, make_identity
+from tests.waiting import LIMIT_S
 
 STORM = 5 * BACKLOG_MAX
 EVENTS = (
@@ -138,7 +139,7 @@ def test_a_watcher_asks_no_more_often_than_a_node_permits() -> None:
 
 
 def test_events_come_as_they_happen(served: Served, stub: pb_grpc.AdminStub) -> None:
-    call = stub.WatchEvents(pb.WatchEventsRequest(), timeout=10)
+    call = stub.WatchEvents(pb.WatchEventsRequest(), timeout=LIMIT_S)
     call.initial_metadata()  # from here on it gets everything
     publish(served, EVENTS[0])
     assert next(call).kind == "session-up"
@@ -152,7 +153,7 @@ def test_a_caller_who_goes_gives_its_place_back(served: Served, stub: pb_grpc.Ad
         while served.view.events.subscriber_count:  # noqa: ASYNC110  (gRPC tells of the end when it likes)
             await asyncio.sleep(0.01)
 
-    calls = [stub.WatchEvents(pb.WatchEventsRequest(), timeout=10) for _ in range(SUBSCRIBERS_MAX)]
+    calls = [stub.WatchEvents(pb.WatchEventsRequest(), timeout=LIMIT_S) for _ in range(SUBSCRIBERS_MAX)]
     for call in calls:
         call.initial_metadata()
     refused = CliRunner().invoke(cli, ["monitor", "--admin", served.address])

@@ -17,6 +17,7 @@ from tests.sqlite_files import connect_sqlite
 from tests.unit.smtp_edge.core.queue.builders import AT
 from tests.unit.smtp_edge.core.queue.crash_child import build_body
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store
+from tests.waiting import LIMIT_S
 
 ROUNDS = 5
 WORDS_MAX = 400
@@ -35,7 +36,7 @@ def run_until_killed(directory: Path, words_count: int) -> tuple[set[str], set[s
     assert child.stdout is not None
     lines = [child.stdout.readline() for _ in range(words_count)]
     os.kill(child.pid, signal.SIGKILL)
-    rest, errors = child.communicate(timeout=20)
+    rest, errors = child.communicate(timeout=LIMIT_S)
     lines += rest.splitlines(keepends=True)
     assert child.returncode == -signal.SIGKILL, errors
     said = [line.split() for line in lines if line.endswith("\n") and line.startswith(("stored", "settled"))]

@@ -36,7 +36,7 @@ from tests.unit.smtp_edge.core.queue.builders import (
     wait_outcome,
 )
 from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 
 def build_store(directory: Path, *, entries_max: int = 1000, cut_through: bool = True) -> SQLiteStore:
@@ -124,7 +124,7 @@ async def test_the_history_of_many_is_one_commit(
     commits = store.commits_count
     for _ in range(50):
         await store.settle([build_end(begin(store).claims[0])])
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         while store.commits_count == commits:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     assert (store.commits_count, len(rows(tmp_path))) == (commits + 1, 50)
@@ -228,7 +228,7 @@ async def test_refused_by_the_disk_and_relayed_yet_it_is_the_next_hops(
     monkeypatch.setattr(cut_through, "PASS_S", 0.001)
     refuse(monkeypatch, "put")
     passage = begin(store)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         while passage.error is None:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
     assert passage.outcome is None, "the next hop may take it yet"
@@ -567,6 +567,6 @@ async def test_a_search_that_is_given_up_cancels_no_write(store: SQLiteStore, tm
     search = asyncio.create_task(store.finder.catch_up())
     await asyncio.sleep(0)
     search.cancel()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         assert await wait_outcome(passage) is False
     assert rows(tmp_path) == [(passage.new.entry.queue_id, "claimed")]

@@ -9,6 +9,7 @@ import pytest
 from router.reading import Move, Silence, Step
 from smtp_edge.core.send import delivery_client, patience, silence
 from smtp_edge.core.send.transaction import driver, stream_sender
+from tests.waiting import LIMIT_S
 
 
 def shorten_patience(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,4 +48,4 @@ class Listener:
     async def wait(self, count: int) -> None:
         """Wait for this many more reports."""
         for _ in range(count):
-            await asyncio.wait_for(self._reports.acquire(), 10)
+            await asyncio.wait_for(self._reports.acquire(), LIMIT_S)

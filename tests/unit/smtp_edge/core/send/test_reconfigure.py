@@ -24,6 +24,7 @@ from tests.support.parts.clients import build_target
 from tests.support.parts.listening import build_identity
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, SmtpServer, smtp_server
+from tests.waiting import LIMIT_S
 
 BODY = b"Subject: x\r\n\r\nhello\r\n"
 
@@ -74,7 +75,7 @@ async def test_an_attempt_in_flight_keeps_its_settings_and_then_closes_its_conne
     script = Script(final=HANG)
     async with smtp_server(script) as server:
         attempt = asyncio.create_task(send_and_wait(outbound.client, target(server), job()))
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while not server.seen.bodies:  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
         shorter = build_settings(tmp_path, queue={"attempt_timeout_s": 0.1, "final_timeout_s": 0.1})

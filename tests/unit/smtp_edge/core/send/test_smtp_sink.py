@@ -15,9 +15,9 @@ from tests.conftest import find_command
 from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, codes, job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
+from tests.waiting import LIMIT_S
 
 pytestmark = pytest.mark.peer("smtp-sink")
-TIMEOUT_S = 10.0
 
 
 @asynccontextmanager
@@ -30,7 +30,7 @@ async def smtp_sink(*switches: str) -> AsyncIterator[int]:
         command, *switches, "-u", "nobody", f"127.0.0.1:{port}", "10", stderr=asyncio.subprocess.PIPE
     )
     try:
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(LIMIT_S):
             while not await _listens(port):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         yield port

@@ -18,6 +18,7 @@ from smtp_edge.base.runtime.programs import running
 from smtp_edge.features.applications.exec import OUTPUT_BYTES_MAX, Exec, _feed
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
 from smtp_edge.sinks.testing import Outcome, ask
+from tests.waiting import LIMIT_S
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n.dot\r\n"
 FAILED = "451 4.3.0 local error in processing"
@@ -93,7 +94,7 @@ async def test_one_that_outlives_its_time_is_killed_with_its_children(tmp_path: 
     text = f"sleep 1000 & echo $! >> {pids}\necho $$ >> {pids}\nwait"
     outcome = await run(tmp_path, text, timeout_s=2, policy="quarantine")
     assert [reason for _, reason in outcome.held] == ["sink exec gave no answer in time"] * 2
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + LIMIT_S
     numbers = [int(number) for number in re.findall(r"\d+", pids.read_text())]
     assert len(numbers) == 2
     while any(map(_runs, numbers)):

@@ -21,6 +21,7 @@ from smtp_edge.envelope import Envelope, MailData, Original, Recipient
 from smtp_edge.features.applications.webhook import GONE, WebhookAnswer
 from smtp_edge.features.events.writer import Event, EventWriter, encode_events, list_events
 from smtp_edge.simulation.smtp.endpoint import ModelledWebhook
+from tests.waiting import LIMIT_S
 
 AT = datetime(2026, 3, 2, tzinfo=UTC)
 ANN, BOB = Recipient("ann@example.net"), Recipient("bob@example.net")
@@ -188,7 +189,7 @@ async def test_events_share_the_connections_and_one_that_fails_or_hangs_stops_no
             return WebhookAnswer(500 if key == "2" else 204)
 
     sink = Endpoint(None, 3)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(LIMIT_S):
         both = await asyncio.gather(sink.deliver(make_delivery(1, 2, 4, 5)), sink.deliver(make_delivery(7, 8, 9)))
     assert [[reply.code for reply in replies] for replies in both] == [[250, 451, 250, 250], [250, 250, 250]]
     assert max(counts) == 3

@@ -17,6 +17,7 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_new
 from tests.unit.smtp_edge.core.queue.store_contract import HISTORY
+from tests.waiting import LIMIT_S
 
 
 def build_store(directory: Path, entries_max: int = 100_000) -> SQLiteStore:
@@ -38,7 +39,7 @@ async def spooled(directory: Path, size_bytes: int = 300_000) -> Any:
 
 async def eventually_put(store: SQLiteStore) -> Stored:
     """Store a message, and retry after each error as a client would."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(LIMIT_S):
         while True:
             try:
                 return await store.put(build_new())

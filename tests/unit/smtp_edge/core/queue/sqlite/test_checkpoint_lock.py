@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 from smtp_edge.core.queue.sqlite.checkpoint import CheckpointLock
+from tests.waiting import LIMIT_S
 
 
 def test_readers_share_the_lock_and_keep_out_an_exclusive_holder() -> None:
@@ -27,7 +28,7 @@ def test_a_reader_waits_for_the_one_who_is_alone() -> None:
         thread.start()
         thread.join(0.05)
         order.append("alone")
-    thread.join(5)
+    thread.join(LIMIT_S)
     assert order == ["alone", "reader"]
 
 
@@ -42,5 +43,5 @@ def test_the_exclusive_lock_is_granted_when_the_last_reader_leaves() -> None:
         thread = threading.Thread(target=enter)
         thread.start()
         assert not entered.wait(0.05)
-    assert entered.wait(5)
-    thread.join(5)
+    assert entered.wait(LIMIT_S)
+    thread.join(LIMIT_S)

@@ -23,6 +23,7 @@ from smtp_edge.base.smtp.peer_extension import (
 )
 from smtp_edge.envelope import Transfer
 from tests.support.parts.listening import build_identity, open_peer_listener
+from tests.waiting import LIMIT_S
 
 NODE = "ab" * 16
 
@@ -61,7 +62,7 @@ async def test_strangers_are_refused_with_one_line(tmp_path: Path, authority: Au
                 assert await client.reply() == ""
             except (OSError, ssl.SSLError):
                 pass
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(LIMIT_S):
                 while not lines:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
     assert [line["event"] for line in lines] == ["mesh.peer_refused"]

@@ -24,11 +24,10 @@ from tests.support.parts.listening import OpenListener, open_listener, write_cer
 from tests.support.servers.certificates import DAY, NOW, Pair, issue
 from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 HOST = "localhost"
 AUTHORITY = issue("authority", ca=True)
-PATIENCE_S = 5
 
 
 @asynccontextmanager
@@ -123,7 +122,7 @@ async def test_garbage_instead_of_a_handshake_ends_that_session_alone(tmp_path: 
                 assert (await client.say("EHLO evil.test")).startswith("250")
                 assert (await client.say("STARTTLS")).startswith("220")
             client.write(NO_HANDSHAKES[what])
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(LIMIT_S):
                 assert b"250" not in await client.reader.read()
             await until(lambda: door.listener.session_count == 0)
             bystander = await (await door.dial(context if tls == "implicit" else None)).hello()
@@ -183,7 +182,7 @@ async def _s_client(door: OpenListener, *words: str, talk: list[tuple[bytes, byt
     assert process.stdin is not None
     assert process.stdout is not None
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(LIMIT_S):
             for typed, expected in [
                 (b"", b"\n250 LIMITS"),
                 *talk,

@@ -21,6 +21,7 @@ from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.session.proxy_protocol import _ExactReader
 from smtp_edge.core.receive.session.session import SmtpSession
 from tests.support.parts import session_harness
+from tests.waiting import LIMIT_S
 
 MAIL, RCPT, DATA = b"MAIL FROM:<sue@example.net>\r\n", b"RCPT TO:<ann@here.test>\r\n", b"DATA\r\n"
 
@@ -55,7 +56,7 @@ async def talk(build, *segments):
         if segment:
             transport.written.clear()
             transport.session.data_received(segment)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while not transport.written:  # noqa: ASYNC110
                 await asyncio.sleep(0)
     transport.close()

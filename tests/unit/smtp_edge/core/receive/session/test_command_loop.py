@@ -12,6 +12,7 @@ from smtp_edge.core.receive.session.session import OVERLONG_BYTES_MAX, PAUSE_BYT
 from smtp_edge.reply import Reply
 from tests.support.parts import session_harness
 from tests.support.parts.listening import open_listener
+from tests.waiting import LIMIT_S
 
 
 async def test_a_plain_session_never_has_a_task(tmp_path):
@@ -38,7 +39,7 @@ async def test_a_session_that_is_closed_answers_no_further_command(tmp_path, unr
         session.close_soon()
         assert await client.replies(len(answered) + 2) == [*answered, "421 4.3.2 relay.test is closing", ""]
         client.close()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while door.listener.session_count:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
@@ -47,7 +48,7 @@ async def test_a_client_that_leaves_without_a_word_is_no_longer_counted(tmp_path
     async with open_listener(tmp_path) as door:
         client = await door.client()
         client.writer.write_eof()
-        assert await asyncio.wait_for(client.reader.read(), 5) == b""
+        assert await asyncio.wait_for(client.reader.read(), LIMIT_S) == b""
         assert door.listener.session_count == 0
 
 

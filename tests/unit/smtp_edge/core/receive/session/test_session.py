@@ -16,6 +16,7 @@ from smtp_edge.envelope import BodyType, Notify
 from smtp_edge.reply import Reply
 from tests.support.parts.listening import RawClient, open_listener, write_certificate
 from tests.support.parts.session_harness import SessionOrdeal
+from tests.waiting import LIMIT_S
 
 BODY = b"Subject: x\r\n\r\nhello\r\n"
 
@@ -222,7 +223,7 @@ async def test_a_client_that_does_not_listen_while_it_talks_still_finds_the_repl
         assert (await client.reply())[:3] == ("552" if data else "500")
         assert await client.reply() == ""
         with pytest.raises(ConnectionError):  # it has hung up altogether after a while
-            await asyncio.wait_for(_talk_on(client), 5)
+            await asyncio.wait_for(_talk_on(client), LIMIT_S)
 
 
 @pytest.mark.parametrize(
@@ -325,7 +326,7 @@ async def test_hundreds_may_call_at_once_while_the_loop_is_busy(tmp_path: Path, 
     async with open_listener(tmp_path, tls=tls, certificate=certificate, key=key) as door:
         with contextlib.ExitStack() as stack:
             for _ in range(400):  # nothing is awaited: the kernel alone answers
-                stack.enter_context(socket.create_connection((door.host, door.port), 5))
+                stack.enter_context(socket.create_connection((door.host, door.port), LIMIT_S))
 
 
 async def test_a_fault_of_our_own_is_451_and_the_session_goes_on(tmp_path: Path) -> None:
@@ -358,7 +359,7 @@ async def test_a_client_that_leaves_in_its_mail_data_leaves_nothing(tmp_path: Pa
         client.write(b"x" * 50_000)
         await client.writer.drain()
         client.close()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while _files(tmp_path):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         assert door.acceptor.messages == []

@@ -15,6 +15,7 @@ from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import codes, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
+from tests.waiting import LIMIT_S
 
 ACCEPTED, REFUSED = OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED
 
@@ -84,7 +85,7 @@ async def test_a_connection_that_was_used_ends_with_quit(client: DeliveryClient)
         await send_and_wait(client, target(server), job())
         assert server.seen.said("QUIT") == []
         await client.close()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while not server.seen.said("QUIT"):  # noqa: ASYNC110
                 await asyncio.sleep(0)
 

@@ -21,7 +21,7 @@ from tests.unit.smtp_edge.core.send.jobs import job
 from tests.unit.smtp_edge.core.send.mx_lab import ACCEPTED, PROMISES, Keys, Lab, Policies, bodies, lab
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_servers
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 HOSTS: dict[str, Sequence[str]] = {"a.test A": ["127.0.0.1"], "b.test A": ["127.0.0.2"]}
 ONE_HOST = {**HOSTS, "lax.test MX": ["10 a.test."], "strict.test MX": ["10 a.test."]}
@@ -81,7 +81,7 @@ async def test_a_new_connection_does_not_wait_for_another_site_to_answer_quit(mo
     mx = MxSettings(total_connections_max=1)
     async with smtp_servers(Script(quit=HANG), Script()) as servers, lab(records, servers[0].port, mx=mx) as made:
         await made.send("one.test")
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(LIMIT_S):
             assert (await made.send("two.test")).kind is ACCEPTED
         assert "QUIT" in servers[0].seen.commands
 

@@ -30,6 +30,7 @@ from smtp_edge.core.send.tls.mta_sts import (
 )
 from smtp_edge.core.send.tls.mta_sts_cache import MtaStsCache
 from tests.support.servers.names import SERVFAIL, Table, names
+from tests.waiting import LIMIT_S
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 DAY_S = 86_400
@@ -279,7 +280,7 @@ async def test_the_file_is_written_while_the_node_runs(tmp_path: Path, monkeypat
     monkeypatch.setattr(mta_sts_cache, "SAVE_S", 0.0)
     async with keeper(tmp_path, zone(), Hosts()) as kept:
         await kept.find("example.org")
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(LIMIT_S):
             while not (tmp_path / "mta-sts.json").exists():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 

@@ -17,6 +17,7 @@ from smtp_edge.core.send.connection.reply_stream import ReplyStream
 from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.jobs import HOST, job
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
+from tests.waiting import LIMIT_S
 
 BODY = b"Subject: large\r\n\r\n" + (b"x" * 998 + b"\r\n") * 1000
 
@@ -43,7 +44,7 @@ class AbruptServer(threading.Thread):
                 peer.sendall(b"250-hello\r\n250 STARTTLS\r\n" if command == b"EHLO" and self.tls else b"250 ok\r\n")
         with peer:
             peer.sendall(b"354 go\r\n")
-            self.go.wait(10)
+            self.go.wait(LIMIT_S)
             peer.sendall(self.last_words)
 
 
@@ -62,7 +63,7 @@ def test_a_whole_refusal_counts_although_the_next_write_fails(
     def write_after_the_reset(stream: ReplyStream, data: bytes) -> None:
         if len(data) > 1000:
             server.go.set()
-            server.join(10)
+            server.join(LIMIT_S)
         write(stream, data)
 
     async def send() -> AttemptResult:

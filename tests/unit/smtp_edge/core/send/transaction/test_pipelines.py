@@ -19,7 +19,7 @@ from tests.unit.smtp_edge.core.send.jobs import BODY, HOST, PREFIX, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 ACCEPTED, CANCELLED, REFUSED = OutcomeKind.ACCEPTED, OutcomeKind.CANCELLED, OutcomeKind.MESSAGE_REFUSED
 MESSAGE, ENVELOPE_OK = PREFIX + BODY + b".\r\n", "250 sender\r\n250 recipient\r\n354 go on"
@@ -40,10 +40,10 @@ class Talk:
         self.handles[name] = self.client.send(self.target, what, lambda result: self.results.update({name: result}))
 
     async def read(self, end: bytes) -> bytes:
-        return await asyncio.wait_for(self.sessions[0][0].readuntil(end), 5)
+        return await asyncio.wait_for(self.sessions[0][0].readuntil(end), LIMIT_S)
 
     async def read_rest(self) -> bytes:
-        return await asyncio.wait_for(self.sessions[0][0].read(), 5)
+        return await asyncio.wait_for(self.sessions[0][0].read(), LIMIT_S)
 
     def say(self, text: str) -> None:
         self.sessions[0][1].write(text.encode() + b"\r\n")
