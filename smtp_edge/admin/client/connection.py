@@ -109,7 +109,9 @@ class AdminClient(NodeClient):
             return method(request, timeout=timeout_s, metadata=_build_user_metadata())
         except grpc.RpcError as error:
             code = error.code()
-            if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+            if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+                raise UnreachableError(_explain_deadline(self._address, timeout_s)) from None
+            if code is grpc.StatusCode.UNAVAILABLE:
                 raise UnreachableError(_explain_silence(self._address)) from None
             raise CallError(describe_refusal(code, error.details()), code.name) from None
 
@@ -155,6 +157,12 @@ def _build_user_metadata() -> tuple[tuple[str, str], ...]:
     except (OSError, KeyError):  # neither the environment nor the password database names the user
         return ()
     return ((USER_HEADER, name),) if name.isascii() and name.isprintable() else ()
+
+
+def _explain_deadline(address: str, timeout_s: float) -> str:
+    """Return the message for a call that was neither refused nor answered in time."""
+    causes = "is busy or hangs" if address.startswith("unix:") else "is busy, hangs or cannot be reached"
+    return f"no answer from {address} within {timeout_s:g} s: the node {causes}, and may still carry out the call"
 
 
 def _explain_silence(address: str) -> str:

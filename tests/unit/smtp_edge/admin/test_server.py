@@ -260,3 +260,13 @@ def test_json_shows_every_field_even_where_it_is_zero(served: Served) -> None:
         "taken_over",
         "cluster",
     } == set(shown)
+
+
+def test_a_call_that_runs_into_its_deadline_says_so(folder, monkeypatch):
+    monkeypatch.setattr("smtp_edge.admin.client.node_client.TIMEOUT_S", 0.05)
+    with socket.socket(socket.AF_UNIX) as frozen:
+        frozen.bind(str(folder / "frozen.sock"))
+        frozen.listen()
+        result = CliRunner().invoke(cli, ["status", "--admin", f"unix:{folder}/frozen.sock"])
+    assert result.exit_code == 3
+    assert "within 0.05 s: the node is busy or hangs" in result.stderr
