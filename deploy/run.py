@@ -5,11 +5,12 @@
     python3 deploy/run.py demo --scene replication  a database table that is replicated by mail
     python3 deploy/run.py sandbox [ARGS]            a cluster that you can break yourself, until Ctrl-C
     python3 deploy/run.py test                      lint, types, import contracts and the quick tests
-    python3 deploy/run.py test --changed [COMMIT]   the same, but only the tests of the folders that differ from main
+    python3 deploy/run.py test --changed [COMMIT]   the linters, and the tests of the folders that differ from main
     python3 deploy/run.py test --slow               the slow tests; installs the programs that they need
     python3 deploy/run.py test --release            further seeds and variants, the site and the lowest versions
     python3 deploy/run.py test --newest             the quick tests under the newest Python that can be installed
     python3 deploy/run.py test PYTEST-ARGUMENTS     pytest alone; put --slow first to install those programs
+    python3 deploy/run.py ci [--release] [PART ...] all tests, or some parts of them; the same as .ci/run
     python3 deploy/run.py lint                      ruff, mypy, import contracts, and Biome for the JavaScript
     python3 deploy/run.py protos                    regenerate the code under proto/
     python3 deploy/run.py requirements              write docs/rfc.md from the tests
@@ -141,12 +142,21 @@ SLOW_WORKERS = 2 * CORES
 """Processes that run the slow tests side by side. Many of these tests wait more than they compute."""
 SLOW_FOLDERS = ("tests/e2e", "tests/faults")
 """Folders that hold only slow tests. tests/conftest.py marks them."""
+SIMULATION_FOLDERS = ("tests/unit/smtp_edge/simulation", "tests/laws")
+SIDE_BY_SIDE = "slow and not alone and not release"
+SLOW_PARTS = ("slow", "simulation", "e2e", "peers", "alone")
+CI_PARTS = ("quick", *SLOW_PARTS)
+RELEASE_PARTS = ("release", "newest", "upgrades")
+DURATIONS = "build/durations"
+"""The folder in which each part lists the times of its tests."""
 MIRRORED_PACKAGES = ("gossip", "router", "smtp_edge")
 """The packages whose folders have a counterpart in tests/unit."""
 TEST_FOLDERS = ("tests/unit", "tests/dialogs", "tests/smoke", "tests/repository")
 """The folders that hold the quick tests."""
 NO_TESTS_COLLECTED = 5
 """The exit code of pytest if it has found no test to run."""
+INTERRUPTED = 130
+"""The exit code after Ctrl-C."""
 BENCH_KINDS = ("benchmarks", "fuzzers", "fault_trials", "release_checks")
 """The folders of tests/bench that hold programs. A bench is run by its name alone, so the names must differ."""
 PROTOS = [f"smtpmesh/{name}/v1/{name}.proto" for name in ("admin", "copies", "feedback", "gossip", "senders")]
@@ -170,6 +180,7 @@ def main(arguments):
         "demo": demo,
         "sandbox": sandbox,
         "test": test,
+        "ci": ci,
         "lint": lint,
         "protos": protos,
         "requirements": requirements,
@@ -206,17 +217,62 @@ def test(arguments):
         return test_newest(arguments[1:])
     if arguments[:1] == ["--release"]:
         return test_release(arguments[1:])
-    slow = arguments[:1] == ["--slow"]
-    if slow:
+    if arguments[:1] == ["--slow"]:
         install_peers()
-        arguments = arguments[1:]
-    if arguments:
-        return pytest(*arguments)
-    return test_slow() if slow else test_quick("--durations=10")
+        return pytest(*arguments[1:]) if arguments[1:] else run_parts(SLOW_PARTS)
+    return pytest(*arguments) if arguments else run_parts(["quick"])
+
+
+def ci(arguments):
+    """Run the parts of the tests that the arguments name, or else all. `--release` adds those for a release."""
+    names = [word for word in arguments if word != "--release"] or list(CI_PARTS)
+    known = (*CI_PARTS, *RELEASE_PARTS)
+    if not set(names) <= set(known):
+        return fail("usage: .ci/run [--release] [PART ...]; the parts are {}".format(", ".join(known)))
+    if "--release" in arguments:
+        names += RELEASE_PARTS
+    prepare([RUN_LOCK, DEV_LOCK])
+    if set(names) - {"quick", "simulation", "newest"}:
+        install_peers()
+    return run_parts(names)
+
+
+def run_parts(names):
+    """Run parts of the tests, also after one has failed. Print their times, and last whether all have passed."""
+    began = time.monotonic()
+    failed = []
+    rows = []
+    for name in names:
+        part_began = time.monotonic()
+        code = run_part(name)
+        if code == INTERRUPTED:
+            return code
+        if code:
+            failed.append(name)
+        rows.append(f"{name:<12}{time.monotonic() - part_began:5.0f} s  {'FAILED' if code else 'passed'}")
+    if len(rows) > 1:
+        print("", *rows, f"{DURATIONS} has the time of each test.", sep="\n")
+    verdict = f"FAILED: {', '.join(failed)}; the reasons are above" if failed else "Everything passed"
+    print(f"\n{verdict} ({time.monotonic() - began:.0f} s).", flush=True)
+    return 1 if failed else 0
+
+
+def run_part(name):
+    """Run one part of the tests, and return its exit code."""
+    record = f"--durations-file={DURATIONS}/{name}.tsv"
+    if name == "quick":
+        return test_and_check(*select_quick(), record)
+    if name == "release":
+        return test_release([record])
+    if name == "newest":
+        return test_newest([*select_quick(), record])
+    if name == "upgrades":
+        return call(["env", "SMTPMESH_E2E_FULL=1", PYTHON, "-m", "pytest", "tests/e2e/test_rolling_restart.py", record])
+    return pytest(*select_slow(name), record)
 
 
 def test_changed(arguments):
-    """Run the linters, and the quick tests for what has changed since this branch left main or the given commit."""
+    """Run the linters, and the tests for what has changed since this branch left main or the given commit."""
     if len(arguments) > 1:
         return fail("test --changed takes at most one commit")
     base = arguments[0] if arguments else "main"
@@ -225,11 +281,11 @@ def test_changed(arguments):
     except (OSError, subprocess.CalledProcessError):
         return fail(f"git cannot compare this checkout with {base}; name a commit, as in: test --changed HEAD")
     if not paths:
-        say(f"no quick tests belong to the changes since {base}, so only the linters run")
+        say(f"no tests belong to the changes since {base}, so only the linters run")
         return check()
     say("testing {}".format(" ".join(paths)))
-    code = test_quick("-q", *paths)
-    return 0 if code == NO_TESTS_COLLECTED else code  # a module may have only slow tests
+    code = test_and_check("-q", "-m", "not (peer or alone or release)", *parallel(QUICK_WORKERS, "worksteal"), *paths)
+    return 0 if code == NO_TESTS_COLLECTED else code  # all tests of a module may need another program
 
 
 def list_changed_files(base):
@@ -265,24 +321,24 @@ def find_existing_folder(file):
     return next(folder for folder in file.parents if glob.glob(f"{folder}/*.py", root_dir=ROOT))
 
 
-def test_quick(*arguments):
-    """Run the linters and the tests that are not marked `slow`. `arguments` are passed on to pytest.
+def test_and_check(*arguments):
+    """Run the linters, and pytest with these arguments.
 
-    The linters run beside the tests, because mypy alone would leave all cores but one idle. Their output comes last.
+    The linters run beside the tests, because mypy alone would leave all cores but one idle. Their output comes last,
+    and only if one of them fails.
     """
     with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor() as beside:
         checked = beside.submit(check, output)
-        tested = pytest(*select_quick(), *arguments)
+        tested = pytest(*arguments)
         code = checked.result()
         output.seek(0)
-        print(output.read(), end="")
-    return code or tested
+        print(output.read() if code else "Lint, types and import contracts passed.", flush=True)
+    return tested if tested == INTERRUPTED else code or tested
 
 
 def select_quick():
     """Return the arguments with which pytest runs the quick tier."""
-    others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
-    return [*others, "-m", "not slow", *parallel(QUICK_WORKERS, "worksteal")]
+    return [*ignore(*SLOW_FOLDERS), "-m", "not slow", *parallel(QUICK_WORKERS, "worksteal")]
 
 
 def test_newest(arguments):
@@ -310,15 +366,22 @@ def find_newest_python():
     return None
 
 
-def test_slow():
-    """Run the tests that are marked `slow`. Those marked `alone` come last, one at a time."""
-    others = [f"--ignore={folder}" for folder in SLOW_FOLDERS]
-    side_by_side = ["-m", "slow and not alone and not release"]
-    return (
-        pytest(*others, *side_by_side, *parallel(SLOW_WORKERS, "worksteal"))
-        or pytest(*SLOW_FOLDERS, *side_by_side, *parallel(SLOW_WORKERS, "loadfile"), "--no-loadscope-reorder")
-        or pytest("--ignore=tests/unit", "-m", "alone")
-    )
+def select_slow(part):
+    """Return the arguments with which pytest runs one of `SLOW_PARTS`."""
+    by_test = parallel(SLOW_WORKERS, "worksteal")
+    by_file = [*parallel(SLOW_WORKERS, "loadfile"), "--no-loadscope-reorder"]
+    return {
+        "slow": [*ignore(*SLOW_FOLDERS, *SIMULATION_FOLDERS), "-m", SIDE_BY_SIDE, *by_test],
+        "simulation": [*SIMULATION_FOLDERS, "-m", SIDE_BY_SIDE, *parallel(CORES, "worksteal")],
+        "e2e": [*SLOW_FOLDERS, "-m", f"{SIDE_BY_SIDE} and not peer", *by_file],
+        "peers": [*SLOW_FOLDERS, "-m", f"{SIDE_BY_SIDE} and peer", *by_file],
+        "alone": [*ignore("tests/unit"), "-m", "alone"],
+    }[part]
+
+
+def ignore(*folders):
+    """Return the options that keep pytest from collecting these folders."""
+    return [f"--ignore={folder}" for folder in folders]
 
 
 def test_release(arguments):
@@ -722,7 +785,7 @@ def call(words, output=None):
     try:
         return subprocess.call(words, cwd=ROOT, env=environment(), stdout=output, stderr=output)
     except KeyboardInterrupt:
-        return 130
+        return INTERRUPTED
 
 
 def run(words):

@@ -1,8 +1,8 @@
 """Settings for all tests: which tier a test is in, and what happens when it needs a program that is missing.
 
-A test is `slow` if it starts a process, needs another program, or takes about half a second of processor time. Tests in
-`SLOW_FOLDERS` and tests marked `peer` are slow without saying so; others carry `@pytest.mark.slow`. The one
-exception is the real cluster in `smoke`, which belongs to the quick tier.
+A test is `slow` if it starts a process, needs another program, or takes more than 0.25 s of processor time. Tests in
+`SLOW_FOLDERS` and tests marked `peer` are slow without saying so; others carry `@pytest.mark.slow`. The few
+exceptions, such as the real cluster in `smoke`, are marked `quick`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests import steady_loop
+from tests.durations import Durations
 from tests.long_form import FULL
 
 # A failed assertion in a support module shows its values, as one in a test module does.
@@ -97,7 +98,16 @@ def steady_monotonic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.monotonic", steady_loop.monotonic)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--durations-file", type=Path, help="write the wall time and CPU time of each test to this file")
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Durations(config.getoption("--durations-file")))
+    _hide_literals(config)
+
+
+def _hide_literals(config: pytest.Config) -> None:
     """Keep Hypothesis from drawing the literals of the source as examples, except in the long form or another profile.
 
     Finding them takes each process several seconds, and the examples would depend on which modules are imported.

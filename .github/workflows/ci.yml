@@ -1,4 +1,4 @@
-# Runs both tiers of the tests, as `.ci/run` does on any other machine. See docs/contributing.md.
+# Runs each part of `.ci/run` as a job of its own. See docs/contributing.md.
 name: CI
 
 on:
@@ -14,6 +14,10 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [quick, slow, simulation, e2e, peers, alone]
     container:
       # The tests install Debian's mail servers as peers, and make namespaces and small file systems.
       image: debian:12
@@ -32,4 +36,4 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: .ci/run ${{ github.ref_type == 'tag' && '--release' || '' }}
+      - run: .ci/run ${{ matrix.part }} ${{ github.ref_type == 'tag' && matrix.part == 'quick' && '--release' || '' }}

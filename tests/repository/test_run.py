@@ -27,6 +27,25 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     return started
 
 
+def test_all_parts_run_after_one_has_failed(commands, monkeypatch, capsys):
+    monkeypatch.setattr(run, "check", lambda output: 1)
+    assert run.main(["ci"]) == 1
+    assert [Path(words[-1]).stem for words in commands] == ["quick", "slow", "simulation", "e2e", "peers", "alone"]
+    assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED: quick;")
+
+
+@pytest.mark.parametrize(("words", "part"), [(["test"], "quick"), (["ci", "e2e"], "e2e")])
+def test_a_part_runs_alone_and_ends_with_its_verdict(commands, capsys, words, part):
+    assert run.main(words) == 0
+    assert [words[-1] for words in commands if "pytest" in words] == [f"--durations-file=build/durations/{part}.tsv"]
+    assert capsys.readouterr().out.splitlines()[-1].startswith("Everything passed")
+
+
+def test_an_unknown_part_is_an_error(commands):
+    assert run.main(["ci", "quik"]) == 1
+    assert commands == []
+
+
 def test_a_bench_is_run_by_its_name_alone(commands: list[list[str]]) -> None:
     assert run.main(["bench", "chaos", "--minutes", "1"]) == 0
     assert commands == [["-m", "tests.bench.fault_trials.chaos", "--minutes", "1"]]
@@ -71,13 +90,13 @@ def test_changed_files_select_the_tests_of_their_folders(files: list[str], tests
     assert run.select_tests(files) == tests
 
 
-def test_a_change_runs_the_linters_and_its_quick_tests(
+def test_a_change_runs_the_linters_and_its_tests_that_need_no_other_program(
     commands: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run, "list_changed_files", {"main": ["router/engine.py"]}.get)
     assert run.main(["test", "--changed"]) == 0
     (tested,) = (words for words in commands if "pytest" in words)
-    assert "not slow" in tested
+    assert "not (peer or alone or release)" in tested
     assert tested[-1] == "tests/unit/router"
     assert ["check", "."] in commands
 
