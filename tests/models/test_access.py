@@ -39,6 +39,7 @@ async def reload(real: RealNode, config: Configuration) -> None:
     assert (await real.node.reloader.reload("sue")).mistakes == ()
 
 
+@pytest.mark.quick
 @histories(1, steps=5)
 async def test_clients_and_providers_get_in_as_the_model_says(history: list[Dice]) -> None:
     async with prepare_node(draw_configuration(history[0])) as real, real.running():
@@ -49,6 +50,7 @@ async def test_clients_and_providers_get_in_as_the_model_says(history: list[Dice
             await real.compare(config, [*(it for it in questions if it[0] == "submit"), *QUESTIONS["post"]])
 
 
+@pytest.mark.slow
 async def test_a_login_makes_only_its_own_session_lenient() -> None:
     config = draw_configuration(Dice(1)) | {"file staff": ["ann:first"], "file accounts": {}, "drained": False}
     sessions = product(("127.0.0.1", "127.0.0.9"), ("", "ann:first", ""))
@@ -56,6 +58,7 @@ async def test_a_login_makes_only_its_own_session_lenient() -> None:
         await real.compare(config, [("is_lenient", *session) for session in sessions])
 
 
+@pytest.mark.slow
 @histories(1, steps=100)
 def test_a_rule_decides_only_when_the_session_knows_all_its_conditions(history: list[Dice]) -> None:
     """Without a node, many more rules can be tried. Those with tables are left out."""
@@ -102,6 +105,7 @@ async def test_rights_follow_joining_removal_revocation_and_the_retirement_of_an
         await compare_calls(real, config | {"revoked": ["peer", "tom"], "file ca.crt": ["new"]})
 
 
+@pytest.mark.slow
 async def test_a_stream_of_events_ends_with_the_rights_of_its_caller() -> None:
     config = draw_configuration(Dice(1)) | OPEN
     async with prepare_node(config) as real, real.running(), asyncio.timeout(LIMIT_S):

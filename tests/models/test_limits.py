@@ -177,6 +177,7 @@ def test_the_quotas_of_accounts_are_used_and_not_exceeded(ending: str, history: 
             cluster.run(65).check()
 
 
+@pytest.mark.slow
 @histories(10, steps=60)
 def test_a_node_counts_what_a_host_may_have_taken_whatever_is_reloaded_meanwhile(history: list[Dice]) -> None:
     """Mail counts while it is in flight, and afterwards with the recipients that the host has not refused."""
@@ -278,6 +279,7 @@ class OnePassword(Authenticator):
         return user if password == "right" else None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("steady_monotonic")
 @histories(20, steps=60)
 async def test_users_at_one_address_are_blocked_for_wrong_passwords_as_the_model_says(history: list[Dice]) -> None:

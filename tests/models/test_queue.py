@@ -391,11 +391,13 @@ def server() -> Iterator[PostgreSQL]:
         yield running
 
 
+@pytest.mark.quick
 @histories(2, steps=200)
 async def test_a_queue_in_sqlite_equals_the_model(history: list[Dice]) -> None:
     await play(InSQLite, history)
 
 
+@pytest.mark.slow
 @histories(2, steps=200)
 async def test_a_queue_with_second_copies_equals_the_model(history: list[Dice]) -> None:
     await play(WithCopies, history)

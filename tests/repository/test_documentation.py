@@ -170,6 +170,7 @@ def test_each_former_page_leads_to_a_present_place() -> None:
     assert [name for name, place in MOVED.items() if place_exists(name) or not place_exists(place)] == []
 
 
+@pytest.mark.slow
 def test_the_places_that_the_product_names_exist() -> None:
     files = [file for package in PACKAGES for file in (ROOT / package).rglob("*.py")]
     source = "".join(file.read_text("utf-8") for file in [*files, ROOT / "deploy/monitoring/alerts.yml"])

@@ -24,6 +24,7 @@ class Sample(Section):
     file: Path | None = None
 
 
+@pytest.mark.slow
 def test_the_example_file_is_up_to_date() -> None:
     assert TEXT.splitlines() == example.render().splitlines(), "run `python3 deploy/run.py reference`"
 

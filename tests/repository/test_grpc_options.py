@@ -6,9 +6,12 @@ import re
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.slow
 def test_grpc_knows_every_option_that_is_set() -> None:
     library = Path(str(import_module("grpc._cython.cygrpc").__file__)).read_bytes()
     sources = [path.read_bytes() for package in ("gossip", "smtp_edge") for path in (ROOT / package).rglob("*.py")]

@@ -23,6 +23,7 @@ def read(name: str) -> str:
     return (DOCS / f"reference-{name}.md").read_text("utf-8")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RENDERERS)
 def test_a_generated_page_is_up_to_date(name: str) -> None:
     written = (DOCS / name).read_text("utf-8").splitlines()

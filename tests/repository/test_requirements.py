@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.requirements.evidence import Evidence, collect_evidence
 from tests.requirements.lists import Requirement, read_documents
 from tests.requirements.page import PAGE, TABLE, render_page, render_table
@@ -13,18 +15,21 @@ def all_requirements() -> list[Requirement]:
     return [requirement for document in read_documents() for requirement in document.requirements]
 
 
+@pytest.mark.slow
 def test_the_pages_are_fresh() -> None:
     advice = "python3 deploy/run.py requirements"
     assert PAGE.read_text("utf-8") == render_page(read_documents()), advice
     assert TABLE.read_text("utf-8") == render_table(read_documents(), collect_evidence()), advice
 
 
+@pytest.mark.slow
 def test_each_requirement_is_shown_by_a_test_or_deviated_from_for_a_reason() -> None:
     shown = collect_evidence()
     bare = [wanted.name for wanted in all_requirements() if not wanted.deviation and wanted.name not in shown]
     assert bare == []
 
 
+@pytest.mark.slow
 def test_tests_name_only_what_is_listed() -> None:
     names = {requirement.name for requirement in all_requirements()}
     assert sorted(collect_evidence().keys() - names) == []

@@ -3,6 +3,8 @@
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
@@ -21,6 +23,7 @@ def wait_for_arrivals(cluster: Cluster, host: str, relays: set[str]) -> None:
     wait_until(lambda: relays <= set(list_senders()[before:]), LIMIT_S, f"{host} gets mail from {sorted(relays)}")
 
 
+@pytest.mark.quick
 def test_mail_goes_on_and_none_is_lost_when_a_smart_host_and_a_relay_die(folder: Path) -> None:
     with (
         Cluster(folder, hosts=(HostPlan("A", 40), HostPlan("B", 40))) as cluster,

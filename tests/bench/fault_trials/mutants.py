@@ -1,15 +1,15 @@
 """Mutation testing of the code that decides when mail is deleted, who may relay or log in, who gets secrets, and who
 is a member.
 
-    python3 deploy/run.py bench mutants [--count 300] [--seed 1] [--parts] [--slow] [SUBJECT ...]
+    python3 deploy/run.py bench mutants [--count 300] [--seed 1] [--parts] [SUBJECT ...]
 
 Cosmic Ray makes the mutants, and is installed on demand into a folder of its own. The seed draws places within
 functions, and one change for each. With `--parts`, each mutant instead lacks one part of an `and` or an `or`, which
 shows the conditions that are tested through one part only.
 
 Each mutant replaces its function in a fork of a process that has collected the tests. No file is changed. It meets only
-the tests that run its line, the likeliest first, until one fails or they have taken `--patience` seconds. Without
-`--slow`, only the quick tier is used.
+the tests that run its line, the likeliest first, until one fails or they have taken `--patience` seconds. Tests that
+need another program, or that only a release needs, are left out.
 
 Each mutant that survives is printed. It needs a test, unless it behaves as the original does or shows a condition that
 can go. The exit code is 1 if more than a tenth survive.
@@ -337,7 +337,6 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--parts", action="store_true", help="leave out parts of conditions instead")
     parser.add_argument("--patience", type=float, default=5, help="a mutant survives after so many seconds of tests")
-    parser.add_argument("--slow", action="store_true", help="also use the slow tests")
     arguments = parser.parse_args()
     if unknown := set(arguments.subjects) - SUBJECTS.keys():
         parser.error(f"there is no subject {min(unknown)}")
@@ -347,7 +346,7 @@ def main() -> int:
     draw = draw_parts if arguments.parts else draw_mutants
     mutants = draw(modules, arguments.count, random.Random(arguments.seed))
     trial = Trial(modules, mutants, arguments.patience)
-    tier = "not peer" if arguments.slow else "not slow"
+    tier = "not (peer or release)"
     with tempfile.TemporaryDirectory() as folder:  # each fork empties it, because none lives to clean up
         options = ["-qq", "-s", "-p", "no:cacheprovider", "--basetemp", f"{folder}/tests", "-m", tier]
         pytest.main([*options, *tests], plugins=[trial])

@@ -115,6 +115,7 @@ def test_a_node_that_was_paused_during_the_reboot_of_its_peer_meets_it_again_at_
     assert world.by_id[rebooted].machine.session(paused) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause_s", [2.0, 5.0, 12.0, 60.0])
 def test_a_paused_process_accuses_nobody_and_comes_back(pause_s: float) -> None:
     world = GossipWorld.converged(12)
@@ -142,6 +143,7 @@ def test_starved_processes_on_a_lossy_network_cost_no_healthy_node_its_place() -
     assert blamed(world, *starved) == []
 
 
+@pytest.mark.slow
 def test_a_restart_in_place_blames_nobody() -> None:
     world = GossipWorld.converged(20)
     world.run(5)
@@ -154,6 +156,7 @@ def test_a_restart_in_place_blames_nobody() -> None:
     assert not any(world.database(node).isolated(victim) for node in world.nodes)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_stopped_has_left_for_all_and_is_missed_by_none() -> None:
     world = GossipWorld.converged(30)
     world.run(2)
@@ -323,6 +326,7 @@ def test_the_loss_and_return_of_a_database_are_not_held_back_by_earlier_changes(
 # -- restarts, clocks, identities --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wall_offset_s", [-3600, 3600, -31_536_000, 31_536_000])
 def test_a_restart_without_state_and_with_another_clock_prevails_over_its_own_past(wall_offset_s: int) -> None:
     world = GossipWorld.converged(9)
@@ -441,6 +445,7 @@ def test_a_partition_heals_to_equal_databases(parts: int) -> None:
     assert isolated(world) == []
 
 
+@pytest.mark.slow
 def test_a_one_way_link_is_a_link_for_neither_end_and_both_stay_reachable() -> None:
     world = GossipWorld.converged(10)
     world.run(20)
@@ -561,6 +566,7 @@ def test_a_peer_that_reads_slowly_costs_one_record_for_each_key_and_gets_the_new
     assert world.run_until(lambda: len(world.roots()) == 1, 10, every_s=1)
 
 
+@pytest.mark.slow
 def test_a_peer_that_stops_reading_is_dropped_and_equal_again_when_it_reads() -> None:
     world = GossipWorld.converged(5)
     world.run(2)
@@ -644,6 +650,7 @@ def test_records_of_kinds_to_come_are_kept_and_passed_on_untouched() -> None:
     assert sum(world.database(node).get(record.key) is not None for node in world.nodes) >= 8
 
 
+@pytest.mark.slow
 def test_nothing_is_passed_on_for_ever() -> None:
     world = GossipWorld.converged(30)
     world.run(5)

@@ -22,6 +22,7 @@ from tests.support.parts.gossip_harness import Ordeal
 ORIGINS = [node_id_of(index) for index in range(3)]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=600))
 def test_any_bytes_are_a_frame_or_a_wire_error(raw: bytes) -> None:
@@ -60,6 +61,7 @@ HELLOS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(HELLOS)
 def test_hellos_arrive_as_they_were(hello: Hello) -> None:

@@ -62,6 +62,7 @@ def test_a_lost_push_is_repaired_by_a_digest(world: World) -> None:
     assert world.hops(c, a) == ["host:a"]
 
 
+@pytest.mark.slow
 def test_converges_under_heavy_loss_and_heals_a_partition() -> None:
     world = World(5, seed=3)
     world.loses = lambda *_: world.rng.random() < 0.3
@@ -223,6 +224,7 @@ def test_unheard_records_expire_and_their_stone_keeps_older_ones_out() -> None:
     assert a not in world.machines[b].database.nodes()
 
 
+@pytest.mark.slow
 def test_own_records_are_refreshed_before_they_expire() -> None:
     world = World(2, settings=GossipSettings(refresh_s=40))
     a, b = world.nodes

@@ -51,6 +51,7 @@ async def crash(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     await node.service.stop()
 
 
+@pytest.mark.slow
 async def test_a_stopped_node_has_left_and_is_not_missed(nodes: list[Node]) -> None:
     first, second, gone = nodes
     await until(lambda: first.service.stats().events.get("node-reachable", 0) >= 2)  # events lag behind the states
@@ -64,6 +65,7 @@ async def test_a_stopped_node_has_left_and_is_not_missed(nodes: list[Node]) -> N
     await until(lambda: state(first, "n3") is state(second, "n3") is MemberState.UP)
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_drained_before_it_stopped_leaves_no_mail_behind(nodes: list[Node]) -> None:
     first, _, gone = nodes
     gone.service._find_waiting = lambda: MAIL
@@ -77,6 +79,7 @@ async def test_a_node_that_was_drained_before_it_stopped_leaves_no_mail_behind(n
     assert member.waiting == ()
 
 
+@pytest.mark.slow
 async def test_a_killed_node_is_unreachable(nodes: list[Node], monkeypatch: pytest.MonkeyPatch) -> None:
     await crash(nodes[2], monkeypatch)
     await until(lambda: state(nodes[0], "n3") is MemberState.UNREACHABLE)
@@ -113,6 +116,7 @@ def expire_records(node: Node) -> None:
     node.state.write_text(json.dumps(saved | {"records": []}))
 
 
+@pytest.mark.slow
 async def test_a_dead_member_and_its_mail_are_known_after_its_records_and_a_restart(
     nodes: list[Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +135,7 @@ async def test_a_dead_member_and_its_mail_are_known_after_its_records_and_a_rest
     assert seen(first, "n3") is None
 
 
+@pytest.mark.slow
 async def test_a_node_saves_the_order_that_another_one_was_given_at_once(
     nodes: list[Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:

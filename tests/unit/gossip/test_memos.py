@@ -23,6 +23,7 @@ from tests.unit.gossip.loopback_nodes import Node, running, three
 from tests.waiting import until
 
 
+@pytest.mark.slow
 async def test_a_node_without_its_data_folder_gets_its_last_memo_back(tmp_path: Path) -> None:
     first, second, author = nodes = await three(tmp_path, Authority.create("test", at=datetime.now(UTC)))
     async with running(*nodes):
@@ -68,6 +69,7 @@ async def test_a_memo_outlives_those_of_another_data_folder_and_a_restart_of_its
         assert [answer.body for answer in answers if answer.keeper == "n1"] == [bodies[1], bodies[3]]
 
 
+@pytest.mark.slow
 async def test_a_forged_memo_is_ignored(tmp_path: Path) -> None:
     first, _, author = nodes = await three(tmp_path, Authority.create("test", at=datetime.now(UTC)))
     async with running(*nodes):

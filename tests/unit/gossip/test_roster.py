@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
+import pytest
+
 from gossip.linkstate import Forgotten, Kind, NodeId, WaitingMail
 from gossip.protocol.member_view import MemberView
 from gossip.protocol.notices import REMOVALS_MAX
@@ -92,6 +94,7 @@ def test_an_order_covers_a_run_of_the_member_that_its_giver_has_missed() -> None
     assert states(world, dead) == {None}
 
 
+@pytest.mark.slow
 def test_a_member_that_was_forgotten_while_it_ran_is_missed_when_it_dies_later() -> None:
     world = build(12)
     run(world, 30)

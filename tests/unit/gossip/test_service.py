@@ -29,6 +29,7 @@ def authority() -> Authority:
     return Authority.create("test", at=datetime.now(UTC))
 
 
+@pytest.mark.slow
 async def test_three_services_converge_to_equal_databases_over_a_full_mesh(
     tmp_path: Path, authority: Authority
 ) -> None:
@@ -45,6 +46,7 @@ def _link_of(node: Node, origin: str) -> tuple[LinkState, ...]:
     return next((found.links for found in node.service.snapshot().nodes if found.info.name == origin), ())
 
 
+@pytest.mark.slow
 async def test_a_node_that_goes_is_lost_to_all_and_its_records_stay(tmp_path: Path, authority: Authority) -> None:
     nodes = await three(tmp_path, authority)
     async with running(*nodes[:2]):
@@ -69,6 +71,7 @@ async def test_a_node_that_comes_back_is_found_again(tmp_path: Path, authority: 
         await until(lambda: first.members_up() == 1)
 
 
+@pytest.mark.slow
 async def test_two_nodes_that_dial_each_other_at_once_lose_no_session(
     tmp_path: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:

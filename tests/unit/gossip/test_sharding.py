@@ -129,6 +129,7 @@ TEXT = st.text(max_size=300)
 NUMBER = st.integers(-(2**70), 2**70)
 
 
+@pytest.mark.slow
 @given(hop=TEXT, number=NUMBER, classes=st.lists(TEXT, max_size=5), name=TEXT)
 def test_every_fitted_record_can_be_decoded(hop: str, number: int, classes: list[str], name: str) -> None:
     state: LinkState = link(hop, capacity_mmps=number, samples=number, classes=tuple(classes))

@@ -49,6 +49,7 @@ def arrive(backlogs: Backlogs, since: int, until: int, rate_mps: float, rng: ran
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate_mps", [2, 10, 40])
 def test_a_constant_load_is_advertised_at_its_rate(rate_mps: float) -> None:
     for seed in range(10):

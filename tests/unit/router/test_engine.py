@@ -247,6 +247,7 @@ def test_a_vanished_peer_is_no_candidate() -> None:
     assert [candidate.hop for candidate in engine.decide(RouteQuery(CLASS), now=1.0).candidates] == [host("a")]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 7), st.integers(0, 2**32))
 def test_no_message_visits_a_relay_twice_on_random_meshes_with_differing_views(count: int, seed: int) -> None:

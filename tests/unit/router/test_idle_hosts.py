@@ -25,6 +25,7 @@ REPORT_S = 10.0
 """Another relay's record changes this often, and is old in between."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "sessions_max"),
     [
@@ -72,6 +73,7 @@ def test_mx_hosts_that_are_down_are_retried_by_due_mail_and_not_by_probes() -> N
     assert not engine.probes_due(now=due + 60)
 
 
+@pytest.mark.slow
 def test_among_a_thousand_dead_hosts_one_that_just_worked_is_advertised_and_tried_soon() -> None:
     engine, probed = build_engine(1, [*(f"dead{number}" for number in range(1000)), "z"]), 0
     while hops := engine.probes_due(now=1.0):

@@ -393,6 +393,7 @@ def test_as_many_failures_in_a_row_are_suspicious_as_chance_does_not_bring(
     assert states.index(HopState.DOWN) + 1 == down
 
 
+@pytest.mark.slow
 def test_a_lossy_way_is_not_closed_by_chance() -> None:
     link, rng, states = build(), random.Random(1), set[HopState]()
     for number in range(20_000):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import networkx as nx
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -91,6 +92,7 @@ def test_mail_uses_only_the_exits_for_which_it_has_come() -> None:
 PAIRS = st.sets(st.tuples(st.integers(1, 8), st.integers(1, 8)).filter(lambda pair: pair[0] != pair[1]), max_size=24)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(PAIRS, st.sets(st.integers(2, 8), min_size=1, max_size=3))
 def test_while_no_link_is_full_each_way_is_a_shortest_path_and_each_exit_has_one(pairs: set, outer: set) -> None:
@@ -106,6 +108,7 @@ def test_while_no_link_is_full_each_way_is_a_shortest_path_and_each_exit_has_one
             assert nx.shortest_path_length(graph, first, target) == nx.shortest_path_length(graph, 1, target) - 1
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(
     PAIRS, st.sets(st.integers(2, 8), min_size=1, max_size=4), st.sets(st.tuples(st.integers(2, 8), st.integers(1, 8)))

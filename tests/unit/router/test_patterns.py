@@ -82,6 +82,7 @@ def test_the_most_specific_pattern_comes_first() -> None:
     assert PatternSet.parse(ADDRESSES, reversed(order)).find("ann@m.a.example") == order
 
 
+@pytest.mark.slow
 @given(st.lists(st.text("ab*", min_size=1, max_size=6), max_size=8), st.text("ab", max_size=7))
 def test_the_index_agrees_with_regular_expressions(globs: list[str], text: str) -> None:
     expected = {glob for glob in globs if re.fullmatch(glob.replace("*", ".*"), text)}

@@ -131,6 +131,7 @@ def test_a_host_does_not_yield_to_one_that_is_no_better():
     assert cluster.send(20) == {POOR: 20}
 
 
+@pytest.mark.slow
 def test_one_outage_moves_no_mail_to_a_costlier_host_afterwards():
     cluster = ScoredCluster(6, cost=10)
     for index, node in enumerate(cluster.nodes):
@@ -159,6 +160,7 @@ def test_a_harmful_host_takes_all_mail_if_it_is_alone():
     assert cluster.send(20) == {POOR: 20}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cost", "count"), [(0, 10), (10, 20)])
 def test_a_host_has_its_part_back_within_15_minutes(cost, count):
     cluster = ScoredCluster(cost=cost)

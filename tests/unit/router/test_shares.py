@@ -106,6 +106,7 @@ class Relay:
         self._engine.record(outcome, "default", now)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate_mps", [5, 20, 200])
 def test_the_quicker_host_carries_what_it_can(rate_mps: float) -> None:
     quick, slow = Host(), Host(latency_s=2.0)
@@ -122,6 +123,7 @@ def test_mail_that_comes_once_a_minute_uses_the_quicker_host() -> None:
         assert len(slow.taken) <= 2 < 30 < len(quick.taken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "rate_mps"),
     [
@@ -153,6 +155,7 @@ def test_a_host_in_trouble_gets_little_and_half_a_minute_after_it_the_same_as_ot
     )
 
 
+@pytest.mark.slow
 def test_hosts_of_unequal_capacity_are_both_used_below_their_limits() -> None:
     small, large = Host(latency_s=0.01, capacity_mps=40), Host(latency_s=0.01, capacity_mps=80)
     relay = Relay([small, large], rate_mps=96)

@@ -202,6 +202,7 @@ def test_mx_hosts_are_not_remembered() -> None:
     assert (engine.free_slots(domain, now=0.0), engine.limits.warm_start.known()) == (2, {})
 
 
+@pytest.mark.slow
 def test_the_quick_replies_of_the_first_round_do_not_close_a_remembered_window() -> None:
     for seed in range(10):
         provider = Provider(restart(taken(count=50)), seed=seed)
@@ -209,6 +210,7 @@ def test_the_quick_replies_of_the_first_round_do_not_close_a_remembered_window()
         assert min(provider.windows) >= 45, seed
 
 
+@pytest.mark.slow
 def test_a_host_that_now_lets_mail_wait_is_remembered_with_fewer_connections() -> None:
     provider = Provider(restart(taken(count=50)), workers=4)
     provider.deliver(count=1500)

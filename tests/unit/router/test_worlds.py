@@ -38,6 +38,7 @@ def test_nothing_starves_at_nine_tenths_of_the_capacity() -> None:
     assert world.waiting() == 0
 
 
+@pytest.mark.slow
 def test_low_load_needs_no_transfers() -> None:
     world = three_relays(load_mps=30)
     world.run(until=45)
@@ -73,6 +74,7 @@ def test_a_dead_host_is_left_by_every_relay_and_taken_up_again() -> None:
     assert world.waiting() == 0
 
 
+@pytest.mark.slow
 def test_a_relay_without_living_exits_sends_through_its_peers() -> None:
     world = World([("a",), ("b",)], {"a": 50.0, "b": 50.0})
     world.dead.add("a")
@@ -120,6 +122,7 @@ def test_a_host_that_turns_slow_and_faulty_gets_little_and_comes_back() -> None:
     assert world.slots_taken() == 0
 
 
+@pytest.mark.slow
 def test_a_single_fast_host_is_filled_within_seconds() -> None:
     world = World([("c",)], {"c": 80.0})
     world.offer(relay=0, rate_mps=200, until=10)
@@ -139,6 +142,7 @@ def test_held_mail_goes_when_the_engine_says_that_something_changed() -> None:
     assert min(when for when, _, _ in world.delivered) > 10
 
 
+@pytest.mark.slow
 def test_equal_seeds_give_equal_stories() -> None:
     first, second = three_relays(load_mps=100, until=10), three_relays(load_mps=100, until=10)
     first.run(until=12)
@@ -146,6 +150,7 @@ def test_equal_seeds_give_equal_stories() -> None:
     assert first.attempts == second.attempts
 
 
+@pytest.mark.slow
 def test_a_slow_host_gets_little() -> None:
     world = World([("fast", "slow")], {"fast": 60.0, "slow": 2.0})
     world.offer(relay=0, rate_mps=50, until=40)

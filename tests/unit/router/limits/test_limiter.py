@@ -121,6 +121,7 @@ def test_an_unknown_rate_is_learned_whatever_its_period(limit: str, seconds: int
     assert len(relays.taken) >= 0.75 * parsed.count * seconds / parsed.period_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_many_senders", [False, True])
 def test_a_learned_rate_makes_refusals_rare_and_a_lifted_one_is_left_within_minutes(has_many_senders: bool) -> None:
     relays = Relays(counting("14/second", until=600), count=3, step_s=0.025)
@@ -138,6 +139,7 @@ def test_messages_begin_one_after_another_when_the_first_pause_has_ended() -> No
     assert relays.run(seconds=2.3).count_since(since=2.005) == (100, 0)
 
 
+@pytest.mark.slow
 def test_stray_refusals_do_not_wear_a_rate_down() -> None:
     rng = random.Random(1)
     relays = Relays(lambda _: rng.random() > 0.01, step_s=0.05).run(seconds=900)
@@ -243,6 +245,7 @@ def test_a_single_waiting_message_asks_for_a_part_of_a_low_rate() -> None:
     assert pace.part == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_prolonged", [False, True])
 @pytest.mark.parametrize(("limit", "allowed"), [("3/second", 10_800), ("30/minute", 1800)])
 def test_half_of_the_rate_is_used_at_a_host_that_locks_out(limit: str, allowed: int, is_prolonged: bool) -> None:

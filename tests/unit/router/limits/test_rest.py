@@ -35,6 +35,7 @@ def list_divided(mesh: Mesh, duration_s: float) -> set[str]:
     return {call.args[0].key for call in update.call_args_list}
 
 
+@pytest.mark.slow
 def test_only_an_account_with_mail_is_divided(mesh: Mesh) -> None:
     assert list_divided(mesh, 5) == set()
     mesh.send("a", "ann@one.test")
@@ -44,6 +45,7 @@ def test_only_an_account_with_mail_is_divided(mesh: Mesh) -> None:
     assert list_divided(mesh, 5) == set()
 
 
+@pytest.mark.slow
 def test_a_resting_node_gives_its_part_to_a_busy_one(mesh: Mesh) -> None:
     for _ in range(60):
         mesh.send("a", "ann@one.test")
@@ -51,6 +53,7 @@ def test_a_resting_node_gives_its_part_to_a_busy_one(mesh: Mesh) -> None:
     assert get_limiter(mesh, "a").paces[0].part == 14
 
 
+@pytest.mark.slow
 def test_a_resting_quota_notices_a_node_that_falls_silent(mesh: Mesh) -> None:
     mesh.partition(["a"], ["b"])
     mesh.run(12)

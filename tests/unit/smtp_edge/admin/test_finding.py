@@ -147,6 +147,7 @@ def two(served: Served, folder: Path) -> Iterator[TwoNodes]:
     other.close()
 
 
+@pytest.mark.slow
 def test_a_message_that_crossed_relays_is_listed_and_counted_once(two: TwoNodes) -> None:
     ids = [two.cross(f"{name}@example.net") for name in "abcde"]
     found, before = [], ""
@@ -180,6 +181,7 @@ def test_a_timeline_leads_over_all_relays_and_names_a_dead_one_after_one_call(tw
     assert two.asked.count("b") == 1
 
 
+@pytest.mark.slow
 def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner(two: TwoNodes) -> None:
     now = datetime.now(UTC) + timedelta(seconds=1)
     attempt = HistoryNote(now, "attempt", "host:up", "451 later", "refused (about unknown: code 451)")
@@ -204,6 +206,7 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
     assert gather_report(two, now - timedelta(hours=1), later)[0].total.bounced == 0
 
 
+@pytest.mark.slow
 def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_owner(two: TwoNodes) -> None:
     now = datetime.now(UTC)
     new = build_new(addresses=("ann@x.test", "bob@x.test"), queue_id=IDS.new(now), received_at=now)
@@ -225,6 +228,7 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", [{"recipients": ["sales@x.test"]}, {"senders": ["a@sender.example"]}])
 def test_mail_to_an_alias_has_the_fate_of_its_targets_at_any_relay(two: TwoNodes, wanted: dict[str, Any]) -> None:
     now, node_id = datetime.now(UTC), two.a.view.identity.node_id
@@ -286,6 +290,7 @@ def test_mail_of_a_stopped_sender_is_explained_without_the_prefix_of_its_name(se
         assert ("the sender news@x.test is stopped" in text, "sender:" in text) == (True, False)
 
 
+@pytest.mark.slow
 def test_mail_that_waits_for_a_next_hop_is_not_called_held(served: Served) -> None:
     at, reason = datetime.now(UTC), "hold: no path"
     end = {"hop": "", "reply": reason, "next_attempt_at": at + timedelta(hours=1)}
@@ -358,6 +363,7 @@ def list_outcomes(served: Served, address: str) -> list[tuple[str, str, str]]:
     return [(outcome.status, outcome.next_hop, outcome.reply) for outcome in message.first.outcomes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["m", '"a, b: c"', "m" * 230], ids=["plain", "quoted", "long"])
 @pytest.mark.parametrize(("age_days", "status"), [(0, "waiting"), (6, "bounced")])
 def test_partial_deferrals_leave_each_recipient_its_host(served: Served, name: str, age_days: int, status: str) -> None:
@@ -407,6 +413,7 @@ def test_a_word_that_finds_nothing_may_be_of_a_subject(served: Served, word: str
     assert ("No node keeps subjects" in ask(served, "find", word).stdout) == is_hinted
 
 
+@pytest.mark.slow
 def test_a_day_among_the_words_chooses_the_period(served: Served) -> None:
     entry = arrive(served, "ann@x.test", hop="host:up", reply="250 ok").entry
     assert entry.queue_id in show(served, "find", "ann@x.test", f"{entry.received_at.astimezone():%Y-%m-%d}")
@@ -419,6 +426,7 @@ def test_find_says_that_another_date_among_the_words_was_taken_as_text(served: S
     assert (f"{when}' was searched for as text" in ask(served, "find", *typed.split()).stdout) == bool(when)
 
 
+@pytest.mark.slow
 def test_a_refusal_is_found_and_reported_as_plain_text(served: Served) -> None:
     served.view.store.finder.record_refusal(build_refused("192.0.2.7", "\x1b[2J@x.test"))
     text = show(served, "find", "192.0.2.*", "--status", "refused")
@@ -430,6 +438,7 @@ def test_a_refusal_is_found_and_reported_as_plain_text(served: Served) -> None:
     assert "The mail of relay-b, relay-c is missing from all figures." in text
 
 
+@pytest.mark.slow
 def test_the_report_has_the_mail_and_the_overflow_of_each_provider(served: Served) -> None:
     tally, new, now = served.view.store.tally, build_new(addresses=("ann@example.net",)), datetime.now(UTC)
     claim = Claim(new.entry, new.deliveries[0], 1)
@@ -479,6 +488,7 @@ def test_the_mail_of_other_providers_is_dropped_from_the_answer_of_an_earlier_re
     assert [it.id for it in find_mail(Earlier(served, served), pb.MailFilter(exits=["b"])).messages] == ids[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["find", "report"])
 def test_the_history_of_a_member_that_is_gone_is_called_missing(served: Served, command: str) -> None:
     view = served.view
@@ -490,6 +500,7 @@ def test_the_history_of_a_member_that_is_gone_is_called_missing(served: Served, 
     assert "The history of" not in ask(served, command, "--until", "2h").stdout
 
 
+@pytest.mark.slow
 def test_an_operators_bounce_is_reported_and_a_removal_is_not(served: Served) -> None:
     news = [build_new(queue_id=IDS.new(datetime.now(UTC)), received_at=datetime.now(UTC)) for _ in range(2)]
     for new, order, status in zip(news, ("bounce", "remove"), ("bounced", "removed"), strict=True):

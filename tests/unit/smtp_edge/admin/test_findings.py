@@ -189,6 +189,7 @@ def test_the_on_call_page_has_an_entry_for_each_cause_and_no_other() -> None:
     assert (shown.startswith("### quota\n"), shown.count("###")) == (True, 1)
 
 
+@pytest.mark.slow
 def test_the_alerts_name_only_causes_that_exist_and_each_reported_cause_is_in_the_source() -> None:
     named = "|".join(re.findall(r'cause[=!]~?"([a-z|-]+)"', (MONITORING / "alerts.yml").read_text("utf-8")))
     assert set(named.split("|")) <= set(Cause)

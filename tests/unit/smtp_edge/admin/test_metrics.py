@@ -196,6 +196,7 @@ async def test_a_sample_is_what_the_node_says(view: FakeView) -> None:
     assert sample.counters.accepted == 7
 
 
+@pytest.mark.slow
 async def test_next_hops_have_a_bounded_number_of_names_and_the_rest_is_summed(view: FakeView) -> None:
     for number in range(2000):
         view.engine.begin(Hop(HopKind.MX, f"d{number}.example"), "default", NOW + number)
@@ -236,6 +237,7 @@ async def test_the_delay_of_each_recipient_is_counted_where_it_leaves_the_cluste
     assert label_values(text, f"{DELAY}_count", "exit") == ["a"]
 
 
+@pytest.mark.slow
 async def test_the_labels_of_delays_are_bounded(view: FakeView) -> None:
     for number in range(300):
         deliver(view, f"mx:d{number}.example", f"mx:d{number}.example", 1)
@@ -252,6 +254,7 @@ async def test_few_next_hops_have_no_other(view: FakeView) -> None:
     assert "other" not in [hop.next_hop for hop in (await read_sample(view)).hops]
 
 
+@pytest.mark.slow
 async def test_other_work_gets_its_turn_while_many_next_hops_are_read(view: FakeView) -> None:
     for number in range(2000):
         view.engine.begin(Hop(HopKind.MX, f"d{number}.example"), "default", NOW)
@@ -422,6 +425,7 @@ async def test_an_address_of_another_machine_is_named(view: FakeView) -> None:
         await MetricsServer(view, "192.0.2.1:9427").start()
 
 
+@pytest.mark.slow
 async def test_the_server_stops_while_a_client_is_connected(view: FakeView) -> None:
     server = MetricsServer(view, "127.0.0.1:0")
     host, _, port = (await server.start()).rpartition(":")

@@ -78,6 +78,7 @@ def test_looks_become_outages_and_availability(nodes, courses, times_s):
     assert [(it.available_s, it.unavailable_s, it.unknown_s) for it in merged.providers] == [times_s]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 100), st.integers(1, 100)), min_size=1, max_size=3))
 def test_lengths_and_mail_add_up_wherever_the_pages_end(spans):
     looks = "".join("." * up + "x" * down for up, down in spans) + "."

@@ -36,6 +36,7 @@ def write(folder: Path, text: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_password_from_a_pipe_is_hashed_and_an_empty_one_is_not() -> None:
     done = CliRunner().invoke(cli, ["hash-password"], input="a secret\n")
     assert done.exit_code == 0

@@ -63,6 +63,7 @@ def stop(served: Served) -> None:
     served.run(served._server.stop())
 
 
+@pytest.mark.slow
 def test_one_list_covers_the_queues_of_all_workers(folder: Path, workers: list[Served]) -> None:
     result = ask(folder, "queue")
     assert result.exit_code == 0, result.output
@@ -91,6 +92,7 @@ def test_a_worker_that_is_away_is_named_and_the_others_are_shown(folder: Path, w
     assert ask(folder, "status", "--wait", "--timeout", "1s", "--worker", "2").exit_code == 75
 
 
+@pytest.mark.slow
 def test_health_is_that_of_the_worst_and_its_numbers_are_those_of_all(folder: Path, workers: list[Served]) -> None:
     for one in workers:
         one.run(one.view.overload.measure())
@@ -104,6 +106,7 @@ def test_health_is_that_of_the_worst_and_its_numbers_are_those_of_all(folder: Pa
     assert "accepted=7c" in result.stdout
 
 
+@pytest.mark.slow
 def test_a_message_is_looked_for_until_it_is_found(folder: Path, workers: list[Served]) -> None:
     new = build_new()
     workers[1].run(workers[1].view.store.put(new, claim=False))
@@ -123,6 +126,7 @@ def test_a_message_is_looked_for_until_it_is_found(folder: Path, workers: list[S
     assert "mx1-1: no answer" in elsewhere.stderr
 
 
+@pytest.mark.slow
 def test_an_order_for_one_message_is_done_where_it_is(folder: Path, workers: list[Served]) -> None:
     new = build_new()
     workers[1].run(workers[1].view.store.put(new, claim=False))
@@ -138,6 +142,7 @@ def test_an_order_for_one_message_is_done_where_it_is(folder: Path, workers: lis
     ]
 
 
+@pytest.mark.slow
 def test_drains_and_pins_are_for_all_workers_or_for_the_one_that_is_named(folder: Path, workers: list[Served]) -> None:
     assert len(ask(folder, "node", "drain").stdout.splitlines()) == 2
     assert [one.view.overrides.draining for one in workers] == [True, True]

@@ -83,6 +83,7 @@ ADDRESS = st.text("=+-#', a1", min_size=1, max_size=4).map(lambda local: spell_a
 ENTRY = st.builds(Listed, ADDRESS, st.sampled_from(ORIGINS), TEXT, TEXT, st.just(1.7e9 + 0.25), st.just(1.8e9))
 
 
+@pytest.mark.slow
 @given(st.lists(ENTRY, max_size=4, unique_by=lambda item: item.address))
 def test_an_export_is_read_as_the_same_list_and_has_no_formula(items):
     assert parse_file(write_csv(items)) == parse_file(write_json(items)) == items

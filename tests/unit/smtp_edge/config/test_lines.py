@@ -45,6 +45,7 @@ def test_a_key_is_found_on_its_line_or_that_of_its_section(key: str, line: int |
     assert Lines(TEXT).find(key) == line
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(st.characters(codec="utf-8")), min_size=1, max_size=3))
 def test_any_key_is_read_as_it_was_written(parts: list[str]) -> None:
     assert read_keys(".".join(map(format_key, parts)) + " = { a = '=' }\n") == tuple(parts)

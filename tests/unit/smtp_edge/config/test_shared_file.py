@@ -161,6 +161,7 @@ def test_every_path_setting_is_known_as_a_file() -> None:
     assert unknown == [*own, "smart_host.socket"]
 
 
+@pytest.mark.slow
 def test_files_of_any_shape_are_loaded_or_refused_and_stay_unchanged() -> None:
     rng = random.Random(66)
     words = ["listener", "sink", "access", "admin", "name", "use", "with", "key", "tables", "dkim", "hash:x", "listen"]

@@ -173,6 +173,7 @@ def cases(draw: st.DrawFn) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("places", "key"), [(BY_ADDRESS, "address"), (BY_DOMAIN, "domain"), (BY_NAME, "one")])
 @settings(max_examples=60)
 @given(case=cases())

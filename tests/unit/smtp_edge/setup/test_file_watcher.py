@@ -99,6 +99,7 @@ async def test_a_listener_keeps_its_certificate_until_the_new_key_is_there_too(t
     assert listener.certificate_end.not_after == new.certificate.not_valid_after_utc
 
 
+@pytest.mark.slow
 async def test_a_removed_user_cannot_log_in_any_more(tmp_path: Path) -> None:
     path, hashed = tmp_path / "users", hash_password("secret")
     path.write_text(f"ann:{hashed}\n")

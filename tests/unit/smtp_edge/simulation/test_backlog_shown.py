@@ -28,6 +28,7 @@ def burst() -> Iterator[Mesh]:
         yield mesh.run(18)
 
 
+@pytest.mark.slow
 def test_routes_explain_why_and_the_console_name_the_exits_and_the_time(burst: Mesh) -> None:
     routes = ask(burst, "GetRoutes", pb.GetRoutesRequest())
     explained = ask(burst, "Explain", pb.ExplainRequest(address="ann@example.org"))

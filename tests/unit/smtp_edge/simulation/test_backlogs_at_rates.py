@@ -21,6 +21,7 @@ def test_two_nodes_go_on_using_an_unknown_limit_by_the_minute():
         assert mesh.run(180).delivered >= 80
 
 
+@pytest.mark.slow
 def test_refused_mail_keeps_its_order_and_its_turns_at_the_next_host():
     with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
         mesh.host("strict", replies=[HostReply("554 Duplicate header 'To'", "dot", recipient="bad@*")])

@@ -16,6 +16,7 @@ def ask(mesh, method, relay="a", **fields):
     return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request)))
 
 
+@pytest.mark.slow
 def test_the_history_has_one_line_for_a_host_that_stays_dead(mesh):
     mesh.host("main")
     mesh.relay("a", exits=["main"])
@@ -53,6 +54,7 @@ def declare(mesh, users, **keys):
     mesh.route("news", ["news.example"], ["other"])
 
 
+@pytest.mark.slow
 def test_deferred_mail_names_the_later_fault_of_its_host(mesh):
     declare(mesh, "a", greylist_s=900)
     mesh.send("a", ["ann@shop.example"], at=1)
@@ -65,6 +67,7 @@ def test_deferred_mail_names_the_later_fault_of_its_host(mesh):
         assert ": 45" in text.partition("; earlier, ")[2]
 
 
+@pytest.mark.slow
 def test_a_host_that_refuses_the_sessions_of_another_node_is_not_called_down(mesh):
     declare(mesh, "b", replies=[HostReply("554 5.7.1 Access denied", "greeting")])
     mesh.send("a", ["ann@shop.example"], at=3)
@@ -72,6 +75,7 @@ def test_a_host_that_refuses_the_sessions_of_another_node_is_not_called_down(mes
     assert [item.cause for item in mesh.health() if item.subject == "main"] == ["exit-refusing"]
 
 
+@pytest.mark.slow
 def test_a_mere_state_from_an_earlier_release_is_not_taken_for_a_dead_host(mesh, monkeypatch):
     monkeypatch.setattr("router.links.advertisement.describe_fault", lambda link: "")
     declare(mesh, "b")
@@ -82,6 +86,7 @@ def test_a_mere_state_from_an_earlier_release_is_not_taken_for_a_dead_host(mesh,
     assert explain_last(mesh).answer == "main (at node b) is down, or refuses the session or the login"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("users", ["b", "bc"])
 def test_mail_that_waits_for_a_dead_host_of_other_nodes(mesh, users):
     declare(mesh, users)
@@ -96,6 +101,7 @@ def test_mail_that_waits_for_a_dead_host_of_other_nodes(mesh, users):
     assert ") is down: " in need.need
 
 
+@pytest.mark.slow
 def test_a_dead_host_of_a_table_stops_mail_whatever_fails_later(mesh):
     declare(mesh, "a")
     mesh.sink("transport", tables="inline:{table.example=one:}", hosts={"one:": "main"})
@@ -111,6 +117,7 @@ def test_a_dead_host_of_a_table_stops_mail_whatever_fails_later(mesh):
     assert [need.hop for need in explain_last(mesh).needs] == ["host:main"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("users", "count"), [("a", 2), ("a", 3), ("b", 3)])
 def test_a_spent_quota_is_named_with_the_mail_that_it_stops(mesh, users, count):
     declare(mesh, users, limits=["2/day"])
@@ -121,6 +128,7 @@ def test_a_spent_quota_is_named_with_the_mail_that_it_stops(mesh, users, count):
     assert "its quota of 2/day is used up" in show_what_if(ask(mesh, "WhatIf", load_mps=5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["rcpt", "dot"])
 def test_a_hang_lasts_while_its_mail_hangs(mesh, stage):
     declare(mesh, "ab")
@@ -141,6 +149,7 @@ def test_a_bounce_to_a_domain_without_a_route_says_so(mesh):
     assert explain_last(mesh).answer == "no route matches this mail to lost.example"
 
 
+@pytest.mark.slow
 def test_mail_that_waits_behind_a_silent_domain_names_the_hang(mesh):
     declare(mesh, "a")
     mesh.route("rest", ["dead.test"], ["main"])

@@ -43,6 +43,7 @@ def problems(mesh: Mesh, relay: str = "a") -> str:
 # -- sites -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_domains_of_a_site_share_its_connections(mesh: Mesh) -> None:
     declare(mesh)
     mesh.mx("big", "*.big.test", reply_delay_s=0.5)
@@ -51,6 +52,7 @@ def test_the_domains_of_a_site_share_its_connections(mesh: Mesh) -> None:
     assert mesh.connections("big") == 20
 
 
+@pytest.mark.slow
 def test_a_domain_with_much_mail_does_not_hold_up_the_others_of_its_site(mesh: Mesh) -> None:
     declare(mesh)
     mesh.mx("big", "*big.test", limits=["5/second"])
@@ -61,6 +63,7 @@ def test_a_domain_with_much_mail_does_not_hold_up_the_others_of_its_site(mesh: M
     assert 20 <= mesh.delivered <= 30
 
 
+@pytest.mark.slow
 def test_slow_sites_leave_connections_for_another(mesh: Mesh, tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text('[node]\nname = "a"\n[mx]\ntotal_connections_max = 8\n[[route]]\nvia = ["mx"]\n')
@@ -83,6 +86,7 @@ def test_a_message_for_many_domains_is_loaded_bit_by_bit(mesh: Mesh, tmp_path: P
     assert mesh.run_until(lambda: mesh.taken("a", "big") == 20, 4)
 
 
+@pytest.mark.slow
 def test_a_sites_limit_on_connections_is_learned_for_all_its_domains(mesh: Mesh) -> None:
     declare(mesh)
     mesh.mx("big", "*.big.test", reply_delay_s=0.2, hidden_connections_max=5)
@@ -105,6 +109,7 @@ def test_a_throttle_pauses_the_site_and_moves_no_mail(mesh: Mesh, stage: str) ->
     assert (mesh.taken("a", "big"), mesh.bounced) == (40, 0)
 
 
+@pytest.mark.slow
 def test_a_throttle_for_one_domain_does_not_slow_its_site(mesh: Mesh) -> None:
     declare(mesh)
     refusal = HostReply(450, "rcpt", recipient="*@d0.big.test", status="4.7.28", text=THROTTLE)
@@ -115,6 +120,7 @@ def test_a_throttle_for_one_domain_does_not_slow_its_site(mesh: Mesh) -> None:
     assert mesh.ledger.attempts < 115
 
 
+@pytest.mark.slow
 def test_a_site_that_turns_every_domain_away_gets_few_connections(mesh: Mesh) -> None:
     declare(mesh)
     mesh.mx("big", "*.big.test", replies=[HostReply(421, "greeting", status="4.3.2", text="Service not available")])
@@ -154,6 +160,7 @@ def test_a_blocked_relay_gives_its_mail_to_one_other_until_the_block_ends(mesh: 
     assert (mesh.taken("a", "big"), problems(mesh)) == (10, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reply",
     [
@@ -186,6 +193,7 @@ def test_with_moving_turned_off_blocked_mail_waits(mesh: Mesh, tmp_path: Path) -
     assert mesh.run_until(lambda: mesh.delivered == 40, 20)
 
 
+@pytest.mark.slow
 def test_a_permanent_refusal_of_the_address_bounces_after_an_hour(mesh: Mesh) -> None:
     declare(mesh)
     mesh.mx("big", "big.test", blocks=["a"])
@@ -201,6 +209,7 @@ def test_a_permanent_refusal_of_the_address_bounces_after_an_hour(mesh: Mesh) ->
 # -- fallback hosts ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["blocked", "dead", "silent"])
 def test_a_fallback_host_takes_only_the_mail_that_cannot_go_directly(mesh: Mesh, fault: str) -> None:
     declare(mesh, "ab", spare=True)
@@ -213,6 +222,7 @@ def test_a_fallback_host_takes_only_the_mail_that_cannot_go_directly(mesh: Mesh,
     assert (mesh.taken("a", "spare"), mesh.taken("a", "other-mx"), mesh.bounced) == (20, 20, 0)
 
 
+@pytest.mark.slow
 def test_greylisted_and_queued_mail_does_not_use_the_fallback_host(mesh: Mesh) -> None:
     declare(mesh, spare=True)
     greylist = HostReply(451, "rcpt", recipient="*@d0.big.test", text="Greylisted, come back later")
@@ -222,6 +232,7 @@ def test_greylisted_and_queued_mail_does_not_use_the_fallback_host(mesh: Mesh) -
     assert (mesh.delivered, mesh.taken("a", "spare")) == (58, 0)
 
 
+@pytest.mark.slow
 def test_mail_waits_while_its_fallback_host_is_down_too(mesh: Mesh) -> None:
     declare(mesh, spare=True)
     mesh.mx("big", "*.big.test", blocks=["a"])
@@ -235,6 +246,7 @@ def test_mail_waits_while_its_fallback_host_is_down_too(mesh: Mesh) -> None:
 # -- declarations ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_mesh_file_declares_mx_hosts(tmp_path: Path) -> None:
     path = tmp_path / "mesh.toml"
     path.write_text(

@@ -63,6 +63,7 @@ def count_attempts(mesh, name):
     return attempts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chooser", CHOOSERS)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_mail_takes_the_second_host_and_returns_to_the_first(mesh, fault, chooser):
@@ -84,6 +85,7 @@ def test_mail_takes_the_second_host_and_returns_to_the_first(mesh, fault, choose
     assert (mesh.taken("a", "first"), mesh.taken("a", "usual")) == (2, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_mail_waits_for_its_only_host_which_health_and_why_name(mesh, fault):
     begin, end = FAULTS[fault]
@@ -105,6 +107,7 @@ def test_mail_waits_for_its_only_host_which_health_and_why_name(mesh, fault):
     assert not mesh.run(5).health()
 
 
+@pytest.mark.slow
 def test_old_mail_leaves_at_once_when_its_host_is_back_although_the_node_has_restarted(mesh):
     declare(mesh)
     add_table(mesh, "smtp:[first]")
@@ -116,6 +119,7 @@ def test_old_mail_leaves_at_once_when_its_host_is_back_although_the_node_has_res
     assert mesh.run(97).delivered == 1
 
 
+@pytest.mark.slow
 def test_a_burst_stays_with_the_first_host_while_its_window_grows(mesh):
     declare(mesh, reply_delay_s=0.2)
     mesh.sink(Both)
@@ -123,6 +127,7 @@ def test_a_burst_stays_with_the_first_host_while_its_window_grows(mesh):
     assert mesh.run(5).shares()["first"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sink", [Both, OneAtATime])
 def test_a_verdict_on_the_content_keeps_a_message_from_the_second_account(mesh, sink):
     declare(mesh, replies=[HostReply("451 4.7.1 message content rejected as spam", "dot")])
@@ -132,6 +137,7 @@ def test_a_verdict_on_the_content_keeps_a_message_from_the_second_account(mesh, 
     assert (mesh.run(40).delivered, mesh.queued) == (0, 1)
 
 
+@pytest.mark.slow
 def test_the_refusals_of_a_stranger_do_not_suspend_a_named_host(mesh):
     declare(mesh, replies=[HostReply("554 5.7.1 this account is paused", "dot", sender="eve@*")])
     mesh.sink(Both)
@@ -147,6 +153,7 @@ def add_table_by_domain(mesh):
     )
 
 
+@pytest.mark.slow
 def test_a_whole_value_of_a_table_may_stand_for_a_list_of_hosts(mesh):
     declare(mesh)
     add_table_by_domain(mesh)
@@ -156,6 +163,7 @@ def test_a_whole_value_of_a_table_may_stand_for_a_list_of_hosts(mesh):
     assert mesh.run(4).shares() == {"usual": 0, "first": 0.5, "second": 0.5}
 
 
+@pytest.mark.slow
 def test_health_is_critical_for_each_host_that_mail_waits_for(mesh):
     declare(mesh)
     add_table_by_domain(mesh)
@@ -165,6 +173,7 @@ def test_health_is_critical_for_each_host_that_mail_waits_for(mesh):
     assert [(it.subject, it.level) for it in mesh.run(8).health()] == [("first", CRITICAL), ("second", CRITICAL)]
 
 
+@pytest.mark.slow
 def test_the_return_of_a_named_host_does_not_wake_the_mail_of_other_hosts(mesh):
     declare(mesh)
     add_table_by_domain(mesh)
@@ -179,6 +188,7 @@ def test_the_return_of_a_named_host_does_not_wake_the_mail_of_other_hosts(mesh):
     assert attempts == [[], []]
 
 
+@pytest.mark.slow
 def test_the_mail_of_all_domains_leaves_together_when_a_paused_host_accepts_again(mesh):
     begin, end = FAULTS["paused"]
     declare(mesh, ["mx"])

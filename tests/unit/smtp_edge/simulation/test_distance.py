@@ -5,6 +5,7 @@ import pytest
 from smtp_edge.simulation import Mesh
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate_mps", [0.3, 5])
 @pytest.mark.parametrize(("near", "far"), [("b", "c"), ("c", "b")])
 def test_light_mail_takes_the_nearer_of_two_relays(near: str, far: str, rate_mps: float) -> None:

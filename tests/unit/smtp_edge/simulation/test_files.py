@@ -27,6 +27,7 @@ via = ["s1"]
 """
 
 
+@pytest.mark.slow
 def test_a_relay_has_the_routes_and_hosts_of_its_node_toml(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text(NODE)
     with Mesh() as mesh:
@@ -64,6 +65,7 @@ def test_shares_and_the_wait_before_an_overflow_reach_the_relays(tmp_path: Path)
         assert [route.overflow_after_s for route in settings.route] == [3600]
 
 
+@pytest.mark.slow
 def test_a_scenario_can_pin_and_destroy(tmp_path: Path) -> None:
     (tmp_path / "mesh.toml").write_text(
         """

@@ -41,6 +41,7 @@ def list_delays_s(mesh: Mesh) -> list[float]:
     return [at - mesh.ledger.accepted[name] for name, at in mesh.ledger.arrived.items()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reply", "at"), [*REFUSALS, ("421 4.7.0 too many errors", "rcpt"), ("421 4.7.0 no", "dot")])
 def test_nine_refused_messages_for_each_good_one_delay_nothing(mesh: Mesh, reply: str, at: Stage) -> None:
     mesh.answer("store", HostReply(reply, at, recipient="bad@*"))
@@ -55,6 +56,7 @@ def test_nine_refused_messages_for_each_good_one_delay_nothing(mesh: Mesh, reply
         assert (mesh.accepted, mesh.queued) == (mesh.delivered, 0), "each client has got its refusal"
 
 
+@pytest.mark.slow
 def test_retries_after_421_leave_the_connections_to_new_mail(mesh: Mesh) -> None:
     mesh.answer("store", HostReply(REFUSALS[8][0], "dot", recipient="bad@*"))
     mesh.load("a", rate_mps=30, until=1, recipient="bad@example.org", stranger=True)
@@ -63,6 +65,7 @@ def test_retries_after_421_leave_the_connections_to_new_mail(mesh: Mesh) -> None
     assert max(inflight) == 1
 
 
+@pytest.mark.slow
 def test_a_store_that_refuses_the_gateway_itself_loses_no_mail_and_is_reported(mesh: Mesh) -> None:
     mesh.answer("store", HostReply("554 5.7.1 Relay access denied"))
     mesh.load("a", rate_mps=2, until=5, stranger=True)
@@ -74,6 +77,7 @@ def test_a_store_that_refuses_the_gateway_itself_loses_no_mail_and_is_reported(m
     assert (mesh.delivered, mesh.bounced) == (mesh.ledger.offered, 0)
 
 
+@pytest.mark.slow
 def test_a_stranger_cannot_have_a_sender_held_by_forging_it(mesh: Mesh) -> None:
     mesh.answer("store", HostReply("550 5.7.1 Sender address rejected", recipient="bad@*"))
     mesh.load("a", rate_mps=9, until=5, sender="boss@client.test", recipient="bad@example.org", stranger=True)
@@ -82,6 +86,7 @@ def test_a_stranger_cannot_have_a_sender_held_by_forging_it(mesh: Mesh) -> None:
     assert (mesh.delivered, list(mesh.health())) == (5, [])
 
 
+@pytest.mark.slow
 def test_strangers_do_not_use_up_the_trials_of_a_held_exit(mesh: Mesh) -> None:
     mesh.answer("store", HostReply("554 this account is paused", "mail"))
     mesh.load("a", rate_mps=2, until=3, even=True, sender="app@client.test")
@@ -91,6 +96,7 @@ def test_strangers_do_not_use_up_the_trials_of_a_held_exit(mesh: Mesh) -> None:
     assert mesh.delivered == 5
 
 
+@pytest.mark.slow
 def test_a_refusal_reaches_the_stranger_through_other_relays(mesh: Mesh) -> None:
     mesh.relay("middle")
     mesh.relay("front")
@@ -102,6 +108,7 @@ def test_a_refusal_reaches_the_stranger_through_other_relays(mesh: Mesh) -> None
     assert (mesh.accepted, mesh.delivered, mesh.bounced, mesh.queued) == (3, 3, 0, 0)
 
 
+@pytest.mark.slow
 def test_stored_mail_is_still_a_strangers_after_a_transfer_and_a_restart(mesh: Mesh) -> None:
     mesh.relay("front")
     mesh.answer("store", HostReply("554 this account is paused", recipient="bad@*"))
@@ -114,6 +121,7 @@ def test_stored_mail_is_still_a_strangers_after_a_transfer_and_a_restart(mesh: M
     assert mesh.queued == mesh.ledger.offered > 3
 
 
+@pytest.mark.slow
 def test_bounces_to_forged_senders_hold_no_exit(mesh: Mesh) -> None:
     mesh.answer("store", HostReply(450), at=0)
     mesh.answer("store", HostReply(550), at=3)
@@ -124,6 +132,7 @@ def test_bounces_to_forged_senders_hold_no_exit(mesh: Mesh) -> None:
     assert mesh.queued == mesh.ledger.offered > 3
 
 
+@pytest.mark.slow
 def test_forwarded_mail_of_strangers_does_not_slow_down_direct_delivery() -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.mx("big", ["example.org"])

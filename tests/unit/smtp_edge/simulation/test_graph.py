@@ -8,6 +8,7 @@ import pytest
 from smtp_edge.simulation import Mesh, MeshError
 
 
+@pytest.mark.slow
 def test_a_dead_host_stays_a_node_and_loses_its_edges() -> None:
     with Mesh() as mesh:
         mesh.host("s1")

@@ -62,6 +62,7 @@ def pair(mesh: Mesh) -> Mesh:
     return mesh.run(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "at"), [*(("s1", at) for at in HOST_STAGES), *(("a", at) for at in PEER_STAGES)])
 def test_no_mail_passes_a_hang_until_it_ends(pair: Mesh, name: str, at) -> None:
     pair.hang(name, at=at, keeps=at != "dot", until=3)
@@ -70,6 +71,7 @@ def test_no_mail_passes_a_hang_until_it_ends(pair: Mesh, name: str, at) -> None:
     assert pair.run_until(lambda: pair.delivered == 2, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("at", "step", "patience_s"), [("auth", Step.AUTH, 2.5), ("rcpt", Step.RCPT, 5.5)])
 def test_a_message_leaves_after_the_patience(pair: Mesh, listener: Listener, at, step: Step, patience_s: float) -> None:
     listener.leaves = True
@@ -80,6 +82,7 @@ def test_a_message_leaves_after_the_patience(pair: Mesh, listener: Listener, at,
     assert (result.kind, result.silence.step, result.silence.patience_s) == (OutcomeKind.TIMEOUT, step, patience_s)
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(queue=structs.replace(QUEUE, attempt_timeout_s=8, final_timeout_s=8))
 @pytest.mark.parametrize("keeps", [True, False])
 def test_only_a_kept_message_may_arrive_twice_after_the_dot(pair: Mesh, listener: Listener, keeps: bool) -> None:
@@ -96,6 +99,7 @@ def test_only_a_kept_message_may_arrive_twice_after_the_dot(pair: Mesh, listener
     assert pair.excused.granted[Excuse.HOST_REPLY] == keeps
 
 
+@pytest.mark.slow
 def test_an_idle_connection_that_answers_nothing_is_replaced(pair: Mesh, listener: Listener) -> None:
     pair.hang("s1", "mail", delay_s=60, until=2)
     pair.send("a", ANN)
@@ -103,6 +107,7 @@ def test_an_idle_connection_that_answers_nothing_is_replaced(pair: Mesh, listene
     assert [result.kind for result in listener.results] == [OutcomeKind.ACCEPTED]
 
 
+@pytest.mark.slow
 def test_only_the_selected_mail_is_delayed(pair: Mesh) -> None:
     pair.hang("s1", recipient="gone@*", sender="app@*", delay_s=5)
     pair.send("a", "gone@example.org", sender="app@client.test")
@@ -112,6 +117,7 @@ def test_only_the_selected_mail_is_delayed(pair: Mesh) -> None:
     assert pair.run(0.5).bounced == 2
 
 
+@pytest.mark.slow
 def test_a_share_of_the_sessions_of_one_relay_hangs(mesh: Mesh, listener: Listener) -> None:
     mesh.host("s1")
     mesh.route("default", transit=False)
@@ -123,6 +129,7 @@ def test_a_share_of_the_sessions_of_one_relay_hangs(mesh: Mesh, listener: Listen
     assert 7 <= sum(result.latency_s > 0.1 for result in listener.results) <= 17
 
 
+@pytest.mark.slow
 def test_a_hung_disk_stores_no_mail_until_it_recovers(pair: Mesh) -> None:
     pair.kill("s1")
     pair.hang_disk("a")
@@ -132,6 +139,7 @@ def test_a_hung_disk_stores_no_mail_until_it_recovers(pair: Mesh) -> None:
     assert pair.run(0.1).accepted == 2
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(queue=structs.replace(QUEUE, attempt_timeout_s=2, final_timeout_s=2, cut_through=False))
 def test_a_transfer_to_a_hung_disk_ends_in_doubt(pair: Mesh, listener: Listener) -> None:
     pair.hang_disk("a")
@@ -140,6 +148,7 @@ def test_a_transfer_to_a_hung_disk_ends_in_doubt(pair: Mesh, listener: Listener)
     assert listener.results[0].kind is OutcomeKind.IN_DOUBT
 
 
+@pytest.mark.slow
 def test_a_scenario_file_has_gray_failures(pair: Mesh, listener: Listener, tmp_path: Path) -> None:
     (tmp_path / "gray.toml").write_text("""event = [
         { at = 1, do = "hang", what = "s1", stage = "data", for_s = 2 },
@@ -154,6 +163,7 @@ def test_a_scenario_file_has_gray_failures(pair: Mesh, listener: Listener, tmp_p
     assert listener.results[0].latency_s == pytest.approx(2.5, abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", GRAY)
 def test_random_gray_failures_double_nothing(pair: Mesh, kind: str) -> None:
     pair.load("b", 1)

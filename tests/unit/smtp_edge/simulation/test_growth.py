@@ -38,6 +38,7 @@ def test_health_and_the_configuration_check_name_routes_beyond_the_limit() -> No
         assert finding.text in find_warnings(mesh.relays["a"].node.settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["words", "recipients"])
 def test_a_search_for_one_of_many_recipients_shows_that_one(field: str) -> None:
     with Mesh(seed=1, sample_s=0) as mesh:

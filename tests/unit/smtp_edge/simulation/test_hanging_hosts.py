@@ -33,6 +33,7 @@ def list_findings(mesh):
     return [(finding.cause, finding.subject, finding.level) for finding in mesh.health()]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("chooser", ["route", "table", "fallback"])
 @pytest.mark.parametrize("stage", ["mail", "rcpt", "data"])
 def test_mail_leaves_a_hang_before_the_dot(mesh, stage, chooser):
@@ -47,6 +48,7 @@ def test_mail_leaves_a_hang_before_the_dot(mesh, stage, chooser):
     assert ("exit-hangs", "main", WARNING) in list_findings(mesh)
 
 
+@pytest.mark.slow
 def test_few_messages_meet_a_hang_after_the_dot_and_the_host_gets_its_mail_back(mesh):
     declare(mesh, rate_mps=0.2)
     mesh.hang("main", "dot", keeps=False, since=BEGINS, until=180)
@@ -56,6 +58,7 @@ def test_few_messages_meet_a_hang_after_the_dot_and_the_host_gets_its_mail_back(
     assert (mesh.doubled, list_findings(mesh)) == (0, [])
 
 
+@pytest.mark.slow
 def test_routes_why_and_health_name_the_step(mesh):
     declare(mesh)
     mesh.hang("main", "dot", since=BEGINS)
@@ -70,6 +73,7 @@ def test_routes_why_and_health_name_the_step(mesh):
     assert "hangs at the final dot" in mesh.health()[0].text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stranger", [False, True])
 def test_health_names_the_only_host_although_a_single_message_hangs(mesh, stranger):
     declare(mesh, via=["main"], rate_mps=0)
@@ -80,6 +84,7 @@ def test_health_names_the_only_host_although_a_single_message_hangs(mesh, strang
     assert mesh.inflight("a", "main") == 1
 
 
+@pytest.mark.slow
 def test_what_two_nodes_have_suffered_spares_the_third(mesh):
     declare(mesh, "abc", rate_mps=0)
     mesh.hang("main", "dot", keeps=False, since=BEGINS)
@@ -109,6 +114,7 @@ def test_a_node_without_exits_avoids_a_host_that_hangs_behind_a_peer_and_returns
     assert (count_late(mesh), mesh.ledger.count_of("backup", since=50)) == (0, 0)
 
 
+@pytest.mark.slow
 def test_urgent_mail_is_no_test_while_other_mail_comes(mesh):
     declare(mesh, rate_mps=0.1)
     mesh.hang("main", "dot", keeps=False, since=BEGINS)
@@ -134,6 +140,7 @@ def test_if_all_hosts_are_slow_each_gets_many_messages_at_once(mesh):
     assert min(mesh.shares().values()) > 0.3
 
 
+@pytest.mark.slow
 def test_a_slow_host_is_better_than_a_mute_one(mesh):
     declare(mesh)
     mesh.hang("main", "dot", keeps=False, since=BEGINS)
@@ -167,6 +174,7 @@ def play_stranger(mesh):
     mesh.load("a", 0.5, since=BEGINS, even=True, sender="eve@example.net", stranger=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "play", [play_own_burst, play_large_messages, play_unknown_recipients, play_one_bad_message, play_stranger]
 )
@@ -178,6 +186,7 @@ def test_the_backup_gets_nothing_without_an_outage(mesh, play):
     assert mesh.ledger.count_of("main", since=40) > 0
 
 
+@pytest.mark.slow
 def test_a_host_that_is_always_slow_keeps_its_mail(mesh):
     declare(mesh, reply_delay_s=12)
     assert (mesh.run(50).taken("a", "backup"), list_findings(mesh)) == (0, [])
@@ -191,18 +200,21 @@ def declare_cold(mesh, relays):
         mesh.load(name, 0.15, even=True)
 
 
+@pytest.mark.slow
 def test_mail_leaves_a_host_that_has_hung_since_before_the_start(mesh):
     declare_cold(mesh, "a")
     mesh.hang("main", "rcpt")
     assert count_late(mesh.run(70)) == 0
 
 
+@pytest.mark.slow
 def test_a_host_that_is_always_slow_at_rcpt_loses_only_the_first_message_of_each_node(mesh):
     declare_cold(mesh, "ab")
     mesh.hang("main", "rcpt", delay_s=6.5)
     assert mesh.run(35).ledger.count_of("backup", since=0) == 2
 
 
+@pytest.mark.slow
 def test_mail_that_waits_behind_the_large_message_of_another_node_ejects_no_host(mesh):
     declare(mesh, "ab")
     mesh.send("b", "ann@example.org", size_bytes=5_000_000, at=BEGINS + 0.1)
@@ -210,6 +222,7 @@ def test_mail_that_waits_behind_the_large_message_of_another_node_ejects_no_host
     assert mesh.run(26).shares()["backup"] == 0
 
 
+@pytest.mark.slow
 def test_the_last_working_host_gets_its_full_window(mesh):
     declare(mesh, relays="ab")
     mesh.load("b", 0.5, since=BEGINS, even=True)

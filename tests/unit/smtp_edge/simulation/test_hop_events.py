@@ -106,6 +106,7 @@ def test_the_true_end_of_a_hang_lies_in_the_time_that_is_stored_as_untested(mesh
     assert 30 < outage.out_s - outage.untested_s < 70 < outage.out_s
 
 
+@pytest.mark.slow
 def test_a_client_gets_the_events_since_its_table_or_is_told_that_they_are_lost(mesh):
     declare(mesh)
     table = ask(mesh.run(3), "GetRoutes", pb.GetRoutesRequest())
@@ -121,6 +122,7 @@ def test_a_client_gets_the_events_since_its_table_or_is_told_that_they_are_lost(
     assert caught.value.code == "OUT_OF_RANGE"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "cure", "kind"),
     [("kill", "restart", "failure"), ("stop", "restart", "stop"), ("drain", "undrain", "drain")],
@@ -142,6 +144,7 @@ def list_reasons(mesh, *relays):
     return {fault.reason for item in sightings for fault in item.faults if fault.reason}
 
 
+@pytest.mark.slow
 def test_workers_store_the_cause_of_an_outage_and_not_who_has_told_them(mesh):
     mesh.host("main")
     mesh.relay("a", ["main"], workers=2)
@@ -158,6 +161,7 @@ def test_a_drain_names_who_has_ordered_it(mesh):
     assert reason.startswith("ordered by ")
 
 
+@pytest.mark.slow
 def test_a_quota_that_is_kept_for_absent_nodes_is_not_called_used_up(mesh):
     mesh.host("main", limits=["60/day"])
     mesh.relay("a", ["main"])
@@ -168,6 +172,7 @@ def test_a_quota_that_is_kept_for_absent_nodes_is_not_called_used_up(mesh):
     assert list_reasons(mesh.run(20), "a") == {"the rest of its quota of 60/day is set aside for absent nodes"}
 
 
+@pytest.mark.slow
 def test_only_mail_that_may_have_waited_for_an_outage_counts_afterwards(mesh):
     mesh.host("main")
     mesh.relay("a", ["main"])
@@ -181,6 +186,7 @@ def test_only_mail_that_may_have_waited_for_an_outage_counts_afterwards(mesh):
     assert [item.recipients for item in outage.afterwards] == [1]
 
 
+@pytest.mark.slow
 def test_a_drain_does_not_turn_the_report_of_another_worker_into_an_old_outage(mesh):
     mesh.host("main")
     mesh.relay("a", ["main"], workers=2)

@@ -90,6 +90,7 @@ def test_a_reply_that_no_host_can_give_is_refused(arguments: dict[str, object], 
         HostReply(**arguments)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_refused_mail_is_reported_to_its_sender_and_not_lost(mesh: Mesh) -> None:
     mesh.answer("s1", HostReply(550, recipient="gone@example.org"))
     mesh.load("a", rate_mps=5, until=4, recipient="gone@example.org")
@@ -102,6 +103,7 @@ def test_refused_mail_is_reported_to_its_sender_and_not_lost(mesh: Mesh) -> None
     assert not any("gone" in name for name in mesh.ledger.deliveries)
 
 
+@pytest.mark.slow
 def test_mail_refused_after_the_dot_is_reported_too(mesh: Mesh) -> None:
     mesh.answer("s1", HostReply("554 this is spam", "dot", recipient="*@example.org"))
     mesh.load("a", rate_mps=5, until=2, even=True)
@@ -109,6 +111,7 @@ def test_mail_refused_after_the_dot_is_reported_too(mesh: Mesh) -> None:
     assert (mesh.bounced, mesh.delivered, mesh.lost) == (mesh.accepted, 0, 0)
 
 
+@pytest.mark.slow
 def test_a_host_that_begins_to_refuse_at_its_greeting_holds_mail_until_it_accepts_again(mesh: Mesh) -> None:
     mesh.load("a", rate_mps=5, until=12)
     mesh.kill("s1", at=4)  # open connections would go on
@@ -123,6 +126,7 @@ def test_a_host_that_begins_to_refuse_at_its_greeting_holds_mail_until_it_accept
     assert "s1 answers 421 4.7.1 Refused at greeting" in [text for _, text in mesh.events]
 
 
+@pytest.mark.slow
 def test_a_slow_reply_to_the_dot_delays_the_next_message_and_doubles_nothing() -> None:
     with Mesh(seed=1) as mesh:
         mesh.host("s1", reply_delay_s=2, connections_max=4)
@@ -139,6 +143,7 @@ def test_only_hosts_have_replies(mesh: Mesh) -> None:
         mesh.answer("a", HostReply(550))
 
 
+@pytest.mark.slow
 def test_replies_stand_in_files(tmp_path: Path) -> None:
     (tmp_path / "mesh.toml").write_text(
         """
@@ -155,6 +160,7 @@ def test_replies_stand_in_files(tmp_path: Path) -> None:
         assert mesh.bounced + mesh.delivered == mesh.accepted
 
 
+@pytest.mark.slow
 def test_a_backup_carries_mail_only_while_the_other_host_is_away() -> None:
     with Mesh(seed=1) as mesh:
         mesh.host("s1", 20)

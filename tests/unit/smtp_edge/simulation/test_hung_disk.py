@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.simulation import Mesh
 
 
+@pytest.mark.slow
 def test_an_idle_node_reports_its_disk_and_peers_avoid_it_until_it_answers() -> None:
     with Mesh() as mesh:
         mesh.host("out")

@@ -201,6 +201,7 @@ def test_clients_may_come_evenly_and_in_waves(mesh: Mesh) -> None:
     assert sum(at >= 10 for at in came["b"]) == pytest.approx(150, abs=3)
 
 
+@pytest.mark.slow
 def test_undelivered_mail_counts_among_the_delays_with_its_age(mesh: Mesh) -> None:
     mesh.load("c", rate_mps=10, until=2)
     mesh.partition(["c"], ["a", "b"], at=0)
@@ -235,6 +236,7 @@ def test_the_same_calls_and_seed_give_the_same_run() -> None:
     assert play(5) == play(5) != play(6)
 
 
+@pytest.mark.slow
 def test_runs_go_on_where_they_stopped_and_failures_may_come_between() -> None:
     with Mesh() as mesh:
         mesh.host("s1")

@@ -83,6 +83,7 @@ def test_mail_that_no_route_or_no_relay_takes_is_refused_at_the_start(mesh: Mesh
             other.run(1)
 
 
+@pytest.mark.slow
 def test_declarations_after_the_start_are_refused(mesh: Mesh) -> None:
     mesh.run(2)
     for ask in (
@@ -101,6 +102,7 @@ def test_declarations_after_the_start_are_refused(mesh: Mesh) -> None:
         mesh.run(1)
 
 
+@pytest.mark.slow
 def test_clients_may_come_when_the_mesh_runs(mesh: Mesh) -> None:
     mesh.run(2)
     mesh.load("a", 10, even=True, until=4)
@@ -108,6 +110,7 @@ def test_clients_may_come_when_the_mesh_runs(mesh: Mesh) -> None:
     assert mesh.accepted == pytest.approx(20, abs=1)
 
 
+@pytest.mark.slow
 def test_a_route_without_exits_named_leaves_by_all_hosts(mesh: Mesh) -> None:
     mesh.route("one", ["one.test"], via=["s1"])
     mesh.route("rest")
@@ -117,6 +120,7 @@ def test_a_route_without_exits_named_leaves_by_all_hosts(mesh: Mesh) -> None:
     assert mesh.bound_mps() == 120
 
 
+@pytest.mark.slow
 def test_the_bound_counts_only_hosts_that_the_mail_may_leave_by(mesh: Mesh) -> None:
     mesh.route("one", ["one.test"], via=["s1"])
     mesh.load("a", 5, domain="one.test")
@@ -124,6 +128,7 @@ def test_the_bound_counts_only_hosts_that_the_mail_may_leave_by(mesh: Mesh) -> N
     assert mesh.bound_mps() == 40
 
 
+@pytest.mark.slow
 def test_a_rate_of_nothing_is_a_pause(mesh: Mesh) -> None:
     mesh.load("a", lambda now: 0 if 2 <= now < 4 else 10, even=True, until=6)
     mesh.run(7)
@@ -133,6 +138,7 @@ def test_a_rate_of_nothing_is_a_pause(mesh: Mesh) -> None:
     assert len([at for at in times if at >= 4]) == pytest.approx(20, abs=2)
 
 
+@pytest.mark.slow
 def test_an_exception_of_a_rate_leaves_run(mesh: Mesh) -> None:
     def fail(now: float) -> float:
         return {0: 5.0}[int(now)]
@@ -143,6 +149,7 @@ def test_an_exception_of_a_rate_leaves_run(mesh: Mesh) -> None:
     assert mesh.now == pytest.approx(1, abs=0.2)
 
 
+@pytest.mark.slow
 def test_a_rate_below_nothing_leaves_run(mesh: Mesh) -> None:
     mesh.load("a", lambda now: 3 - now)
     with pytest.raises(MeshError, match=r"the rate at 3.* s must be at least 0"):
@@ -166,6 +173,7 @@ def test_an_exception_of_a_strategy_leaves_run() -> None:
             mesh.run(5)
 
 
+@pytest.mark.slow
 def test_two_loads_of_one_relay_double_nothing(mesh: Mesh) -> None:
     mesh.load("a", 10, until=4)
     mesh.load("a", 10, until=4)
@@ -198,6 +206,7 @@ def test_the_time_to_leave_what_a_cut_hides_is_measured(mesh: Mesh, fail: Callab
     assert [(item.relay, item.hop) for item in mesh.rerouted] == [("a", "s2")]
 
 
+@pytest.mark.slow
 def test_time_to_reroute_raises_if_nothing_has_failed(mesh: Mesh) -> None:
     mesh.load("a", 10)
     mesh.run(1)
@@ -237,6 +246,7 @@ def test_a_destroyed_relay_takes_its_queue_along_and_a_new_one_takes_its_place(m
     assert mesh.throughput_mps(8, 14) > 7
 
 
+@pytest.mark.slow
 def test_queues_and_delays_over_time_can_be_asked(mesh: Mesh) -> None:
     mesh.load("a", 30)
     mesh.kill("s1", at=4)
@@ -250,6 +260,7 @@ def test_queues_and_delays_over_time_can_be_asked(mesh: Mesh) -> None:
         mesh.delay_s(50, 0, 0.0001)
 
 
+@pytest.mark.slow
 async def test_a_mesh_runs_in_a_test_that_is_a_coroutine(mesh: Mesh) -> None:
     mesh.load("a", 10)
     await asyncio.sleep(0)
@@ -257,6 +268,7 @@ async def test_a_mesh_runs_in_a_test_that_is_a_coroutine(mesh: Mesh) -> None:
     assert mesh.delivered > 15
 
 
+@pytest.mark.slow
 def test_relays_say_nothing_unless_asked(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routing_shell, "log", structlog.get_logger())  # another test may have bound it elsewhere
     for logs in (False, True):
@@ -301,6 +313,7 @@ def test_a_pin_that_mail_cannot_follow_is_a_mistake(pinned: str, reason: str) ->
             mesh.run(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "bound_mps"),
     [({}, 70), ({"transit": False}, 30), ({"forbid_tags": ["us"]}, 10), ({"require_tags": ["eu"]}, 10)],

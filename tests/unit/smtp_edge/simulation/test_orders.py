@@ -275,6 +275,7 @@ def test_orders_are_part_of_a_recording(mesh: Mesh) -> None:
         assert calls > 500
 
 
+@pytest.mark.slow
 def test_orders_and_policies_stand_in_files(tmp_path: Path) -> None:
     (tmp_path / "mesh.toml").write_text(
         """
@@ -299,6 +300,7 @@ def test_orders_and_policies_stand_in_files(tmp_path: Path) -> None:
         assert mesh.ledger.refused > 0
 
 
+@pytest.mark.slow
 def test_greylisting_holds_no_exit_and_causes_no_early_retries(mesh: Mesh) -> None:
     three(mesh, greylist_s=25)
     mesh.load("a", rate_mps=10, until=1)

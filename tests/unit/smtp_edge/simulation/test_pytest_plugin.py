@@ -122,6 +122,7 @@ def test_the_plugin_loads_under_each_of_its_names(
     pytester.runpytest_inprocess(*options, *QUIET, "-q", "--strict-markers").assert_outcomes(passed=1)
 
 
+@pytest.mark.slow
 def test_a_failure_shows_the_timeline(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         test_example="""

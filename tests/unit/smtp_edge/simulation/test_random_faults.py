@@ -123,6 +123,7 @@ def test_the_seeds_have_each_dense_theme() -> None:
     assert {seed % len(DENSE_THEMES) for seed in SEEDS if seed in DENSE} == set(range(len(DENSE_THEMES)))
 
 
+@pytest.mark.slow
 def test_only_the_configuration_excuses_the_loss_of_a_disk() -> None:
     with build_pair() as mesh:
         mesh.destroy("a", at=4)
@@ -131,6 +132,7 @@ def test_only_the_configuration_excuses_the_loss_of_a_disk() -> None:
         assert "the configuration allows no second copy (the mail on the lost disk)" in str(excused)
 
 
+@pytest.mark.slow
 def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.host("quick")
@@ -139,6 +141,7 @@ def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
         assert mesh.play_faults(1, 6, only=[]).excused.may_repeat == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_taken", "excuses"), [(True, [Excuse.PEER_REPLY]), (False, [])])
 def test_the_wait_for_a_peer_begins_with_its_first_lost_reply(is_taken: bool, excuses: list[Excuse]) -> None:
     parcel = Parcel("a-1", "ann@example.org")
@@ -156,6 +159,7 @@ def test_the_wait_for_a_peer_begins_with_its_first_lost_reply(is_taken: bool, ex
         assert list(audit.excuses.repeats[parcel].values()) == excuses
 
 
+@pytest.mark.slow
 def test_a_keeper_without_transit_may_hold_mail_that_it_has_once_passed_on() -> None:
     with Mesh(copies=2, copies_takeover="alone") as mesh:
         mesh.host("s1", greylist_s=60)
@@ -167,6 +171,7 @@ def test_a_keeper_without_transit_may_hold_mail_that_it_has_once_passed_on() -> 
         assert mesh.play_faults(1, 15, only=[]).excused.needed[Excuse.NO_WAY] == mesh.held == 1
 
 
+@pytest.mark.slow
 def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
     with Mesh() as mesh:
         mesh.host("s1", greylist_s=5, tags=["eu"])
@@ -179,6 +184,7 @@ def test_a_move_leaves_mail_whose_tags_exclude_the_target() -> None:
         assert mesh.play_faults(6, 2, kinds=["move"]).taken("a", "b") == 0
 
 
+@pytest.mark.slow
 def test_a_fault_can_give_the_relays_different_tiers_and_shares() -> None:
     with build_pair() as mesh:
         mesh.host("s2")
@@ -187,6 +193,7 @@ def test_a_fault_can_give_the_relays_different_tiers_and_shares() -> None:
         assert one != other
 
 
+@pytest.mark.slow
 def test_the_workers_of_a_machine_lose_their_disk_together() -> None:
     with Mesh() as mesh:
         mesh.host("s1", greylist_s=60)
@@ -196,6 +203,7 @@ def test_the_workers_of_a_machine_lose_their_disk_together() -> None:
         assert mesh.play_faults(1, 1, kinds=["empty_disk"]).destroyed == mesh.accepted
 
 
+@pytest.mark.slow
 def test_mail_that_is_acknowledged_and_not_stored_is_reported_with_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(insert, "insert_all", lambda *_: None)
     with build_pair(seed=5) as mesh, pytest.raises(InvariantError, match="got 250, and is on no disk") as raised:
@@ -214,6 +222,7 @@ def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pyt
     assert describe_failure(3, shrunk, "run").endswith(f"replay: run --only {shrunk.faults[0].number}")
 
 
+@pytest.mark.slow
 def test_mail_lost_with_a_disk_breaks_the_invariant_if_a_keeper_had_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.features.copies.keeper.judge_orphans", lambda *_, **__: Verdict.DROP)
     with build_pair(copies=2, copies_takeover="alone") as mesh:
@@ -226,6 +235,7 @@ def forget_all(connection: object) -> int:
     return int(connection.execute("DELETE FROM delivery").rowcount)  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("copies", "lost"), [(1, True), (2, False)])
 def test_only_a_second_copy_survives_a_lost_disk(copies: int, lost: bool) -> None:
     with build_pair(copies=copies, copies_takeover="alone") as mesh:
@@ -235,6 +245,7 @@ def test_only_a_second_copy_survives_a_lost_disk(copies: int, lost: bool) -> Non
         assert (mesh.lost, mesh.delivered) == ((mesh.accepted, 0) if lost else (0, mesh.accepted))
 
 
+@pytest.mark.slow
 def test_a_frozen_relay_sends_nothing_that_its_keeper_has_taken_over() -> None:
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.freeze("a", 25, at=4)
@@ -243,6 +254,7 @@ def test_a_frozen_relay_sends_nothing_that_its_keeper_has_taken_over() -> None:
         assert (mesh.delivered, mesh.doubled, mesh.queued) == (mesh.accepted, 0, 0)
 
 
+@pytest.mark.slow
 def test_a_relay_that_is_stopped_for_a_moment_keeps_its_mail() -> None:
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.stop("a", at=4)
@@ -314,6 +326,7 @@ def test_an_unknown_kind_of_fault_is_a_mistake() -> None:
         mesh.play_faults(kinds=["flood"])
 
 
+@pytest.mark.slow
 def test_faults_without_mail_prove_nothing() -> None:
     with Mesh() as mesh:
         mesh.relay("a")

@@ -54,6 +54,7 @@ def test_the_simulator_replaces_every_part_of_the_world(mesh: Mesh) -> None:
 # -- senders -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_sender_limit_counts_over_all_relays(mesh: Mesh) -> None:
     declare(mesh, "abc")
     mesh.sender_limit("10/hour", action="refuse")
@@ -64,6 +65,7 @@ def test_a_sender_limit_counts_over_all_relays(mesh: Mesh) -> None:
     assert (mesh.ledger.offered, mesh.delivered) == (35, 15)
 
 
+@pytest.mark.slow
 def test_relays_that_are_cut_off_from_each_other_keep_to_a_sender_limit_together(mesh: Mesh) -> None:
     declare(mesh)
     mesh.sender_limit("10/hour", by="sender")
@@ -74,6 +76,7 @@ def test_relays_that_are_cut_off_from_each_other_keep_to_a_sender_limit_together
     assert (mesh.taken("a", "out"), mesh.taken("b", "out")) == (5, 5)
 
 
+@pytest.mark.slow
 def test_a_sender_limit_survives_a_kill_and_ends_with_its_period(mesh: Mesh) -> None:
     declare(mesh, "a")
     mesh.sender_limit("3/minute", by="sender", action="hold")
@@ -85,6 +88,7 @@ def test_a_sender_limit_survives_a_kill_and_ends_with_its_period(mesh: Mesh) -> 
     assert mesh.run(1).delivered == 4
 
 
+@pytest.mark.slow
 def test_a_stop_reaches_all_relays_even_one_that_was_down(mesh: Mesh) -> None:
     declare(mesh, "abc")
     mesh.kill("c", at=0)
@@ -111,6 +115,7 @@ def test_mistakes_about_senders_are_errors_of_the_mesh(mesh: Mesh) -> None:
 # -- orders, events and overload ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_held_mail_stays_over_a_restart_until_it_is_released(mesh: Mesh) -> None:
     declare(mesh, "a", greylist_s=2)
     send(mesh, "a", 3)
@@ -121,6 +126,7 @@ def test_held_mail_stays_over_a_restart_until_it_is_released(mesh: Mesh) -> None
     assert (mesh.run(1).delivered, mesh.held) == (3, 0)
 
 
+@pytest.mark.slow
 def test_a_drain_is_on_the_disk_of_its_relay(mesh: Mesh) -> None:
     declare(mesh, "a")
     mesh.drain("a", at=0)
@@ -131,6 +137,7 @@ def test_a_drain_is_on_the_disk_of_its_relay(mesh: Mesh) -> None:
     assert read_health(mesh.run(1)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(delivery_events=True)
 def test_events_wait_for_their_endpoint_and_are_not_counted_as_mail(mesh: Mesh) -> None:
     mesh.host("out", replies=[HostReply(550, recipient="gone@*")])
@@ -145,6 +152,7 @@ def test_events_wait_for_their_endpoint_and_are_not_counted_as_mail(mesh: Mesh) 
     assert told == {("relayed", "ann@example.org"), ("failed", "gone@example.org")}
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(delivery_events=True, queue=replace(QUEUE, retry_first_s=60, retry_max_s=600))
 def test_events_that_always_get_500_do_not_hold_up_the_others(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = ModelledWebhook._ask
@@ -161,6 +169,7 @@ def test_events_that_always_get_500_do_not_hold_up_the_others(mesh: Mesh, monkey
     assert len(mesh.run(110).delivery_events) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(delivery_events=True, queue=replace(QUEUE, retry_first_s=600, retry_max_s=600))
 def test_the_events_of_a_burst_share_entries_and_one_that_fails_is_soon_repeated_alone(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
@@ -188,6 +197,7 @@ def test_a_relay_with_a_full_queue_is_overloaded(mesh: Mesh) -> None:
     assert (2, "a", "takes no mail: 4 undelivered messages") in read_health(mesh.run(1), "a")
 
 
+@pytest.mark.slow
 def test_health_names_a_dead_host_and_a_dead_relay_until_they_are_back(mesh: Mesh) -> None:
     declare(mesh)
     assert read_health(mesh) == []
@@ -206,6 +216,7 @@ def test_health_names_a_dead_host_and_a_dead_relay_until_they_are_back(mesh: Mes
 # -- workers -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_workers_share_the_clients_and_the_fate_of_their_machine(mesh: Mesh) -> None:
     mesh.host("out")
     mesh.relay("a", exits=["out"], workers=2)
@@ -219,6 +230,7 @@ def test_workers_share_the_clients_and_the_fate_of_their_machine(mesh: Mesh) -> 
     assert mesh.run(1).ledger.refused == 5
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(copies=2)
 def test_a_worker_keeps_its_copies_on_another_machine(mesh: Mesh) -> None:
     mesh.host("out")
@@ -228,6 +240,7 @@ def test_a_worker_keeps_its_copies_on_another_machine(mesh: Mesh) -> None:
     assert keepers["b"] == 4
 
 
+@pytest.mark.slow
 def test_the_workers_of_a_file_take_each_others_stops_and_other_relays_do_not(mesh: Mesh, tmp_path: Path) -> None:
     path = write_node(tmp_path, "")
     path.write_text(NODE.replace('"a"\n', '"a"\nworkers = 2\n'))
@@ -243,6 +256,7 @@ def test_the_workers_of_a_file_take_each_others_stops_and_other_relays_do_not(me
 # -- limits and timeouts -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_connections_max_of_a_host_is_for_the_whole_cluster(mesh: Mesh) -> None:
     declare(mesh, "abc", reply_delay_s=1, reply_spread=0, connections_max=3)
     for name in "abc":
@@ -250,12 +264,14 @@ def test_connections_max_of_a_host_is_for_the_whole_cluster(mesh: Mesh) -> None:
     assert 2 < mesh.run(12).throughput_mps(4, 12) <= 3.2
 
 
+@pytest.mark.slow
 def test_a_relay_waits_for_minutes_for_the_reply_to_a_final_dot(mesh: Mesh) -> None:
     declare(mesh, "a", reply_delay_s=400, reply_spread=0)
     send(mesh, "a", 1)
     assert (mesh.run(450).delivered, mesh.doubled, mesh.queued) == (1, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reply_delay_s", "doubled"), [(25, 0), (100, 1)])
 def test_a_stopping_relay_waits_50_seconds_for_final_replies(mesh: Mesh, reply_delay_s: float, doubled: int) -> None:
     declare(mesh, "a", reply_delay_s=reply_delay_s, reply_spread=0)
@@ -266,6 +282,7 @@ def test_a_stopping_relay_waits_50_seconds_for_final_replies(mesh: Mesh, reply_d
     assert mesh.run(30).doubled == doubled
 
 
+@pytest.mark.slow
 @pytest.mark.mesh(copies=2, copies_takeover="alone")
 def test_mail_that_is_taken_over_gets_the_routes_of_its_new_relay_before_it_is_sent(mesh: Mesh) -> None:
     mesh.host("old", reply_delay_s=0.1)
@@ -354,6 +371,7 @@ def test_the_command_prints_what_is_left_out(tmp_path: Path) -> None:
     assert (result.exit_code, result.stderr) == (0, "smtpmesh: warning: the simulation of a leaves out [[access]]\n")
 
 
+@pytest.mark.slow
 def test_mail_that_exists_only_as_a_second_copy_is_counted() -> None:
     with Mesh(copies=2) as mesh:
         mesh.host("out")

@@ -32,6 +32,7 @@ def list_causes(mesh: Mesh) -> list[str]:
     return [str(finding.cause) for finding in mesh.health()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reply", "bounces_max"),
     [("554 5.7.1 Recipient address rejected: Access denied", 0), (NO_USER, 2), ("450 4.1.2 Domain not found", 0)],
@@ -51,6 +52,7 @@ def test_a_host_is_suspended_for_the_domain_that_it_refuses_and_returns(reply, b
         assert list_causes(mesh) == []
 
 
+@pytest.mark.slow
 def test_a_single_message_that_one_host_keeps_deferring_tries_another():
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("cheap", replies=[HostReply("450 4.1.2 Domain not found", recipient="*@partner.test")])
@@ -63,6 +65,7 @@ def test_a_single_message_that_one_host_keeps_deferring_tries_another():
         assert mesh.shares() == {"cheap": 0, "dear": 1}
 
 
+@pytest.mark.slow
 def test_a_domain_without_mailboxes_suspends_nobody_and_costs_few_repeats():
     with Mesh(seed=1, sample_s=0) as mesh:
         refusal = HostReply(NO_USER, recipient="*@typo.test")
@@ -79,6 +82,7 @@ def count_refusals(mesh: Mesh) -> int:
     return sum(count for (_, _, outcome), count in counters.attempts.items() if outcome == "message-refused")
 
 
+@pytest.mark.slow
 def test_dead_addresses_in_a_row_bounce_after_a_few_repeats_in_all():
     with Mesh(seed=1, sample_s=0) as mesh:
         build_single(mesh, HostReply(NO_USER, recipient="gone*"))
@@ -91,6 +95,7 @@ def test_dead_addresses_in_a_row_bounce_after_a_few_repeats_in_all():
         assert count_refusals(mesh) <= 50
 
 
+@pytest.mark.slow
 def test_the_mail_of_a_real_fault_does_not_bounce_with_a_dead_address_among_it():
     with Mesh(seed=1, sample_s=0) as mesh:
         build_single(mesh, HostReply(NO_USER))
@@ -103,6 +108,7 @@ def test_the_mail_of_a_real_fault_does_not_bounce_with_a_dead_address_among_it()
         assert (mesh.delivered, mesh.bounced, mesh.queued) == (21, 2 + 5, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", [{"recipient": "*@partner.test"}, {"sender": APP}], ids=["domain", "sender"])
 def test_dead_addresses_cost_few_repeats_beside_a_suspension(cause):
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -118,6 +124,7 @@ def test_dead_addresses_cost_few_repeats_beside_a_suspension(cause):
         assert (mesh.shares(since=10)["first"] > 0.2) == ("recipient" in cause)
 
 
+@pytest.mark.slow
 def test_a_deferred_message_returns_to_its_host_if_the_other_exit_is_out_of_reach():
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("near", replies=[HostReply("450 4.1.2 Domain not found")])

@@ -30,6 +30,7 @@ def declare_domains(mesh: Mesh) -> None:
         mesh.send("a", address, at=1.0)
 
 
+@pytest.mark.slow
 def test_a_node_forgets_the_domains_for_which_no_mail_waits(mesh: Mesh) -> None:
     declare_domains(mesh)
     mesh.run(310)
@@ -78,6 +79,7 @@ def test_mail_for_a_silent_host_stays_on_disk_until_the_host_is_back(mesh: Mesh,
     assert mesh.run_until(lambda: mesh.delivered == 100, 90)
 
 
+@pytest.mark.slow
 def test_routes_can_leave_out_the_hosts_of_other_routes(mesh: Mesh) -> None:
     for name in ("one", "two"):
         mesh.host(name)

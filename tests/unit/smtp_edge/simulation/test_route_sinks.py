@@ -49,6 +49,7 @@ def declare(mesh: Mesh, relays: str = "a", via: tuple[str, ...] = ("usual",)) ->
         mesh.relay(name, exits=["usual", "store"])
 
 
+@pytest.mark.slow
 def test_a_class_routes_the_mail_of_its_rule_at_its_relays(mesh: Mesh) -> None:
     declare(mesh, "ab")
     mesh.sink(Static, rule="rcpt to=*@example.net", relays=["a"], hop="host:store")
@@ -58,6 +59,7 @@ def test_a_class_routes_the_mail_of_its_rule_at_its_relays(mesh: Mesh) -> None:
     assert [mesh.taken(name, host) for name in "ab" for host in ("usual", "store")] == [1, 1, 1, 0]
 
 
+@pytest.mark.slow
 def test_an_object_serves_all_relays(mesh: Mesh) -> None:
     declare(mesh, "ab")
     mesh.sink(sink := Static())
@@ -67,6 +69,7 @@ def test_an_object_serves_all_relays(mesh: Mesh) -> None:
     assert sink.outcomes == [("a.test", "relayed"), ("b.test", "relayed")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "key"), [("hash", "%s"), ("regexp", "/%s/")])
 def test_the_table_of_a_file_routes_bounces_and_discards(mesh: Mesh, tmp_path: Path, kind: str, key: str) -> None:
     entries = {"example.net": "smtp:[store]", "gone.example": "error:gone", "void.example": "discard:"}
@@ -88,6 +91,7 @@ def test_a_table_of_a_file_that_cannot_be_asked_is_left_out(
         mesh.node(tmp_path / "node.toml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sink", [Static, Avoiding])
 def test_mail_that_a_sink_keeps_from_an_idle_host_is_not_stranded(mesh: Mesh, sink: type[Sink]) -> None:
     declare(mesh, via=("usual", "store"))

@@ -21,6 +21,7 @@ def mesh() -> Iterator[Mesh]:
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", ["mail", "rcpt", "dot"])
 def test_no_mail_bounces_while_the_exit_of_another_relay_takes_it(mesh: Mesh, at: str) -> None:
     mesh.answer("s1", HostReply(554, at))  # type: ignore[arg-type]
@@ -30,6 +31,7 @@ def test_no_mail_bounces_while_the_exit_of_another_relay_takes_it(mesh: Mesh, at
     assert mesh.delivered == mesh.accepted
 
 
+@pytest.mark.slow
 def test_a_single_sender_that_one_exit_refuses_uses_the_other(mesh: Mesh) -> None:
     mesh.answer("s1", HostReply(550, "mail", sender="ann@*"))
     mesh.load("a", rate_mps=5, until=10)
@@ -38,6 +40,7 @@ def test_a_single_sender_that_one_exit_refuses_uses_the_other(mesh: Mesh) -> Non
     assert (mesh.bounced, mesh.queued, mesh.delivered) == (0, 0, mesh.accepted)
 
 
+@pytest.mark.slow
 def test_mail_of_a_sender_that_all_refuse_waits_after_a_few_opinions(mesh: Mesh) -> None:
     for host in ("s1", "s2"):
         mesh.answer(host, HostReply(554, "rcpt", sender="ann@*"))

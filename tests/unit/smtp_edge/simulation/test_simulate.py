@@ -92,6 +92,7 @@ def test_json_has_the_same_and_the_bound_follows_what_works(mesh: Path, scenario
     assert middle["delivered_mps"] == pytest.approx(20, rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_run_that_ends_with_a_window_gets_no_empty_window_after_it(mesh: Path) -> None:
     report = json.loads(simulate(mesh, "--duration", 4, "--json").stdout)
     assert [(window["since"], window["until"]) for window in report["windows"]] == [(0, 4)]
@@ -242,6 +243,7 @@ def test_random_faults_are_played_on_a_mesh_with_second_copies(mesh: Path) -> No
     )
 
 
+@pytest.mark.slow
 def test_a_broken_promise_is_shown_with_the_command_that_replays_it(
     mesh: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,12 +22,14 @@ def watch(mesh: Mesh, duration_s: float = 20) -> None:
     mesh.play_faults(1, duration_s, only=[])
 
 
+@pytest.mark.slow
 def test_mail_at_a_dead_end_goes_back_the_way_it_came(mesh: Mesh) -> None:
     lead_into_a_dead_end(mesh)
     watch(mesh)
     assert (mesh.delivered, mesh.taken("a", "b"), mesh.taken("b", "a")) == (1, 1, 1)
 
 
+@pytest.mark.slow
 def test_a_router_that_never_sends_mail_back_is_noticed(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     lead_into_a_dead_end(mesh)
     assert mesh.run_until(lambda: mesh.taken("a", "b") == 1, 2)
@@ -49,6 +51,7 @@ def lead_into_a_dead_end(mesh: Mesh) -> None:
     mesh.undrain("near", at=2)
 
 
+@pytest.mark.slow
 def test_an_idle_exit_breaks_the_invariant_although_another_is_busy(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +123,7 @@ def test_deferred_mail_is_retried_after_a_clock_was_wrong_for_a_moment(mesh: Mes
     assert mesh.run(11).delivered == 1
 
 
+@pytest.mark.slow
 def test_a_relay_that_was_often_drained_is_used_again_at_once(mesh: Mesh) -> None:
     mesh.host("s1")
     mesh.relay("a")
@@ -131,6 +135,7 @@ def test_a_relay_that_was_often_drained_is_used_again_at_once(mesh: Mesh) -> Non
     assert mesh.run(29).delivered == 1
 
 
+@pytest.mark.slow
 def test_mail_that_became_due_while_a_drain_offered_it_in_vain_is_sent() -> None:
     with Mesh(queue=replace(QUEUE, retry_first_s=3), sample_s=0) as mesh:
         mesh.host("out", replies=[HostReply(450)])
@@ -156,6 +161,7 @@ def test_a_relay_that_must_defer_mail_whose_tags_exclude_its_keepers_is_no_path(
         assert mesh.accepted == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["drain", "kill"])
 def test_mail_that_is_moved_to_a_relay_which_does_not_take_it_keeps_its_retry_time(fault: str) -> None:
     with Mesh(queue=replace(QUEUE, retry_first_s=3), sample_s=0) as mesh:
@@ -172,6 +178,7 @@ def test_mail_that_is_moved_to_a_relay_which_does_not_take_it_keeps_its_retry_ti
         assert mesh.taken("a", "b") == 0
 
 
+@pytest.mark.slow
 def test_a_queue_that_cannot_be_read_is_reported_until_it_can(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object) -> None:
         raise StoreError("no such table")

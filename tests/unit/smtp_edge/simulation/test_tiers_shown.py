@@ -43,6 +43,7 @@ def test_an_idle_relay_says_when_mail_would_overflow(tiered: Mesh) -> None:
         assert "mail overflows to tier 2 when tier 1 is busy" in text
 
 
+@pytest.mark.slow
 def test_a_reload_changes_the_share_and_the_wait(tiered: Mesh) -> None:
     relay = tiered.run(1).relays["a"]
     (cheap, dear), (resets, default) = relay.settings.smart_host, relay.settings.route
@@ -55,6 +56,7 @@ def test_a_reload_changes_the_share_and_the_wait(tiered: Mesh) -> None:
     assert not read_report(tiered).overflow
 
 
+@pytest.mark.slow
 def test_overflow_is_explained_logged_and_reported(tiered: Mesh) -> None:
     tiered.load("a", rate_mps=100, until=1, even=True)
     with capture_logs() as lines:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from smtp_edge.simulation import Mesh
 
 
@@ -10,6 +12,7 @@ def send_burst(mesh: Mesh, relay: str, count: int) -> None:
         mesh.send(relay, ["ann@example.org"])
 
 
+@pytest.mark.slow
 def test_a_killed_relay_opens_its_connections_together() -> None:
     with Mesh(seed=1) as mesh:
         mesh.host("main", reply_delay_s=1.0, reply_spread=0)
@@ -22,6 +25,7 @@ def test_a_killed_relay_opens_its_connections_together() -> None:
         assert mesh.run(0.8).inflight("a", "main") == 50
 
 
+@pytest.mark.slow
 def test_a_relay_that_was_away_begins_with_its_part_of_what_a_peer_has_seen() -> None:
     with Mesh(seed=1) as mesh:
         mesh.host("main", reply_delay_s=1.0, reply_spread=0)

@@ -28,6 +28,7 @@ def choose(mesh: Mesh) -> tuple[str, str]:
     return decision.candidates[0].label, decision.rule
 
 
+@pytest.mark.slow
 def test_a_quiet_relay_uses_its_own_exit(cluster: Mesh) -> None:
     cluster.load("a", 2, even=True)
     assert cluster.run(5).shares() == {"main": 1, "second": 0, "spare": 0}
@@ -35,23 +36,27 @@ def test_a_quiet_relay_uses_its_own_exit(cluster: Mesh) -> None:
     assert lengths == {"main": 1, "b": 1, "c": 1.5}
 
 
+@pytest.mark.slow
 def test_a_backlog_also_uses_the_other_exit_of_the_tier(cluster: Mesh) -> None:
     cluster.load("a", 16, even=True)
     rates = cluster.run(15).rates(10, 15)
     assert (rates["second"] > 4, rates["spare"]) == (True, 0)
 
 
+@pytest.mark.slow
 def test_a_burst_overflows_to_the_next_tier(cluster: Mesh) -> None:
     cluster.load("a", 400, until=0.5)
     assert cluster.run(10).shares()["spare"] > 0.3
 
 
+@pytest.mark.slow
 def test_an_unreliable_link_is_longer_than_the_path_through_a_peer(cluster: Mesh) -> None:
     cluster.way("a", "main", loss=0.7)
     cluster.load("a", 5, until=10, even=True)
     assert choose(cluster.run(11)) == ("b", Rule.SHORTEST)
 
 
+@pytest.mark.slow
 def test_the_next_tier_is_used_at_once_while_the_first_is_down(cluster: Mesh) -> None:
     cluster.load("a", 2, until=4, even=True)
     cluster.load("b", 2, until=4, even=True)

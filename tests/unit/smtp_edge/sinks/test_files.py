@@ -130,6 +130,7 @@ def test_check_config_does_not_take_a_file_without_a_slash_for_a_plug_in(folder,
     assert result[0] == code
 
 
+@pytest.mark.slow
 def test_try_prints_a_traceback_without_the_values_of_variables(folder):
     (folder / "own.py").write_text(CODE.format("(password := 'secret'.upper()) / 2"))
     command = [Path(sys.executable).with_name("smtpmesh"), "sinks", "try", "Own"]  # pytest's process logs differently
@@ -173,6 +174,7 @@ def test_only_a_similar_hop_is_suggested(hop, end):
     assert describe_unknown_hop(hop, ("host:main", "host:c")).endswith(end)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::smtp_edge.testing.LeftOutWarning")
 @pytest.mark.parametrize(("sinks", "host"), [([], "a"), (["Own"], "c"), (["./own.py:Own"], "c")])
 def test_the_simulator_runs_the_file_if_it_is_told_to(folder, sinks, host):

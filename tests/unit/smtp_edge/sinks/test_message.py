@@ -69,6 +69,7 @@ async def test_a_message_that_nobody_edits_reads_as_it_came(tmp_path: Path, mail
     assert b"".join([chunk async for chunk in (await load(data)).body()]) in mail
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.lists(

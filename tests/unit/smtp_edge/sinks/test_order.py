@@ -78,6 +78,7 @@ def naive(rule: list[tuple[str, bool, list[str]]], case: Case) -> tuple[Recipien
     return left or None
 
 
+@pytest.mark.slow
 def test_random_bindings_run_in_the_order_of_a_simple_model() -> None:
     rng, ran = random.Random(1), 0
     for _ in range(1000):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.engine.rules import MessageFacts, RecipientIndex, parse_rule
 
@@ -11,6 +13,7 @@ TERMS = ["*@a.test", "ann@a.test", "*@*.test", "ann*", "*", "*@B.test", "*@*", '
 ADDRESSES = ["ann@a.test", "bob@A.TEST", "ann@b.test", "ann+x@a.test", "postmaster", '"a@b"@a.test', "x@other"]
 
 
+@pytest.mark.slow
 def test_a_thousand_sets_of_rules_against_asking_each() -> None:
     rng = random.Random(7)
     ruled_out = 0

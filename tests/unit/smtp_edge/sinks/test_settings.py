@@ -152,6 +152,7 @@ def read_example(use: str) -> dict[str, Any]:
     return dict(tomllib.loads(re.findall(r"```toml\n(.*?)```", SECTIONS[use], re.DOTALL)[0])["sink"][0]["with"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", BUILT_IN)
 def test_any_value_of_any_setting_loads_or_is_explained(
     use: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

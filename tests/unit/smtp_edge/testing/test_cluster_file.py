@@ -195,12 +195,14 @@ WORDS = st.sampled_from(["name", "use", "with", "tls", "tables", "dkim", "aliase
 VALUES = st.recursive(WORDS | st.integers(0, 2), lambda inner: st.lists(inner) | st.dictionaries(WORDS, inner))
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["sink", "listener", "smart_host", "node", "access", "tls"]), VALUES)
 def test_a_section_of_any_shape_loads_or_is_refused(kind, value):
     with contextlib.suppress(ConfigurationError):
         read(f"{kind} = {format_value(value)}").load("mx1")
 
 
+@pytest.mark.slow
 def test_the_simulator_reads_the_same_file_with_one_warning():
     with pytest.warns(LeftOutWarning, match=r"everything.toml leaves out .*store in \[queue\]") as caught:
         mesh = read_mesh(EVERYTHING, nodes={"fra": ["eu"], "nyc": []})
@@ -210,6 +212,7 @@ def test_the_simulator_reads_the_same_file_with_one_warning():
     assert len(caught) == 1
 
 
+@pytest.mark.slow
 def test_the_command_simulates_a_cluster_file(tmp_path):
     (tmp_path / "loss.toml").write_text('event = [{ at = 0, do = "kill", what = "main" }]')
     options = ["--nodes=3", "--load=9/s", "--duration=2", f"--scenario={tmp_path}/loss.toml"]
@@ -218,6 +221,7 @@ def test_the_command_simulates_a_cluster_file(tmp_path):
     assert "main: mx3 left it" in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::smtp_edge.testing.LeftOutWarning")
 def test_the_bound_of_a_simulation_keeps_to_the_rates_in_the_file():
     with Mesh() as mesh:

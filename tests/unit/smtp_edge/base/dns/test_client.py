@@ -92,6 +92,7 @@ async def test_a_failing_resolver_has_one_finding_until_it_is_back(
     assert (await client.lookup("good.test", "MX")).records == MX
 
 
+@pytest.mark.slow
 async def test_a_silent_server_is_asked_last_and_named_until_it_is_back(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +205,7 @@ def test_options_of_resolv_conf_are_read() -> None:
     assert parse_resolv_conf(b"#options rotate use-vc")[1:] == (False, False)
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=9) | st.sampled_from([b"\nnameserver ", b"10.0.0.1", b"::1", b"%"])).map(b"".join))
 def test_any_resolv_conf_gives_one_to_three_servers(content: bytes) -> None:
     assert 1 <= len(parse_resolv_conf(content).endpoints) <= 3

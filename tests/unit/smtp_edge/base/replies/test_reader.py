@@ -171,6 +171,7 @@ def test_each_recipient_gets_the_reading_of_its_own_reply_and_a_client_cannot_ch
 WORDS = st.sampled_from(["virus", "per", "9" * 12, "hours", "retry", "mailbox", "<", "a@b", '"', "*", "|", "::1", "~"])
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.lists(WORDS | st.text(max_size=8), max_size=12).map(" ".join), st.sampled_from(Stage))
 def test_any_text_is_read_and_its_suggested_entry_matches_it(text: str, stage: Stage) -> None:

@@ -128,6 +128,7 @@ async def test_no_failure_of_the_proxy_shows_a_secret(tmp_path: Path, monkeypatc
     assert [text for text in said if "MARK" in text or LOGIN in text] == []
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(max_size=3) | st.sampled_from(["http", "://", "@", ":", "[", "]", "%", "/", "1"])).map("".join))
 def test_any_value_is_a_proxy_without_a_login_or_is_refused(value: str) -> None:
     try:

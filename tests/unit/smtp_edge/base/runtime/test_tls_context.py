@@ -72,6 +72,7 @@ def test_a_key_that_cannot_be_used_is_named(tmp_path: Path, cause: str) -> None:
         add_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pair.write(tmp_path / "host.pem"), key)
 
 
+@pytest.mark.slow
 def test_no_other_module_relies_on_the_defaults_of_python() -> None:
     calls = re.compile(r"create_default_context\(|load_cert_chain\(")
     assert [it.name for it in (ROOT / "smtp_edge").rglob("*.py") if calls.search(it.read_text())] == ["tls_context.py"]

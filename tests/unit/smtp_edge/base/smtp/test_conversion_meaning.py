@@ -57,6 +57,7 @@ def read(name: str, value: str) -> Any:
     return email.message_from_bytes(encode_field(name, value.encode()), policy=policy.default)[name]
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     st.lists(st.tuples(st.sampled_from(FORMS), NAMES, st.sampled_from(list(ADDRESSES))), min_size=1, max_size=4),
@@ -160,6 +161,7 @@ def test_a_delimiter_may_be_followed_by_any_number_of_blanks(padding: bytes) -> 
     assert describe(converted) == [("multipart/mixed", None), ("text/plain", b"\xff\r\n--b%bx" % padding[:10])]
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(entities(), st.sampled_from([SEVEN_BIT, NO_UTF8]), st.sampled_from([11, 57 * 1024]))
 def test_parts_keep_their_types_and_every_byte(entity: bytes, server: Capabilities, piece_bytes: int) -> None:

@@ -14,6 +14,7 @@ from smtp_edge.base.smtp.mime_parameters import parse_media_type
 VALUES = st.text(string.ascii_letters + " '()+_,-./:=;%*\"\\ä€", min_size=1, max_size=200).map(lambda text: f"x{text}x")
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["boundary", "name", "charset"]), VALUES), st.integers(40, 998))
 def test_parameters_that_email_writes_are_read_as_it_reads_them(parameters, width):
     message = EmailMessage(email.policy.SMTP.clone(max_line_length=width))

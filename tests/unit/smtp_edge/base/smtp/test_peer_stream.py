@@ -52,6 +52,7 @@ def across(envelope: Envelope = ENVELOPE, transfer: Transfer = TRANSFER):
     return parse_frame(build_frame(envelope, transfer, b"x")[LENGTH_BYTES:])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(ENVELOPES, TRANSFERS, st.binary()), max_size=3), st.integers(0, 400))
 def test_messages_arrive_as_they_were_wherever_the_stream_is_cut(messages, cut):
     wire = b"".join(build_frame(*message) for message in messages)

@@ -127,6 +127,7 @@ async def test_a_file_that_was_just_emptied_for_rewriting_keeps_its_content(
     assert await tables.lookup("a") is None
 
 
+@pytest.mark.slow
 async def test_garbage_raises_only_value_errors() -> None:
     rng = random.Random(1)
     pieces = [*"/\\[](){}|*+?^$!-:.,= a1ü", "if ", "endif", "[:alpha:]", r"\x{", r"\g", r"\c", "10.0.0.0/8", "${1}"]
@@ -146,6 +147,7 @@ async def test_a_changed_file_is_read_again_unless_it_has_a_mistake(tmp_path: Pa
     assert "line 1" in tables.watched_files[0].fault
 
 
+@pytest.mark.slow
 async def test_a_runaway_pattern_fails_and_holds_up_no_other_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(regexp, "SLOW_S", 0.1)
     tables = Tables(r"pcre:{ {/^(a|aa)+\1$/ REJECT} } static:OK")

@@ -100,6 +100,7 @@ def test_a_placeholder_outside_of_quotes_is_refused(tmp_path: Path) -> None:
         open_sqlite(tmp_path, "query = SELECT target FROM alias WHERE name = %s")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "line"),
     [

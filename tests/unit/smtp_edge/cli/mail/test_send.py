@@ -83,6 +83,7 @@ def test_a_null_reverse_path_a_size_and_a_file_are_possible(tmp_path: Path) -> N
         assert server.seen.bodies[1] == b"Subject: mine\r\n\r\nmine\r\n"
 
 
+@pytest.mark.slow
 def test_a_message_is_padded_to_the_default_size_limit_of_a_listener() -> None:
     size = 50 << 20  # appending line by line would copy terabytes
     content, _ = build_message(b"", "sue@example.net", ["ann@example.org"], "large", size, "n.example")

@@ -136,6 +136,7 @@ async def _progress(served: Served) -> pb.GetDrainResponse:
 # -- hosts -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_host_is_drained_on_the_node_that_is_asked(served: Served) -> None:
     assert show(served, "host", "drain", "a") == "relay-a: a gets no new mail\n"
     assert show(served, "host", "drain", "host:a") == "relay-a: host:a gets no new mail, as before\n"
@@ -167,6 +168,7 @@ def test_everywhere_names_the_nodes_that_did_not_get_the_order(served: Served) -
     assert [item["outcome"] for item in shown["nodes"]] == ["changed", "not told", "not told"]
 
 
+@pytest.mark.slow
 def test_everywhere_asks_those_that_can_be_reached(
     served: Served, tmp_path: Path, authority: Authority, networked: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -177,6 +177,7 @@ def test_an_rsa_key_may_be_published_in_either_encoding(rsa_key: rsa.RSAPrivateK
     assert find_record_fault([f"p={base64.b64encode(bare).decode()}"], rsa_key.public_key()) == ""
 
 
+@pytest.mark.slow
 @given(st.text() | st.binary().map(lambda raw: f"p={base64.b64encode(raw).decode()}"))
 def test_garbage_is_never_the_right_record(record: str) -> None:
     assert find_record_fault([record], KEY)
@@ -210,6 +211,7 @@ def test_a_value_of_another_type_is_named(config: Path, run: Run, settings: str,
     assert (result.exit_code, words in result.stderr) == (78, True)
 
 
+@pytest.mark.slow
 def test_users_are_added_changed_and_removed(config: Path, run: Run) -> None:
     assert "no listener has a users file" in run("user", "list").stderr
     config.write_text(NODE + REST + LOGINS.format("users", 587))

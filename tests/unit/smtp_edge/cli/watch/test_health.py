@@ -284,6 +284,7 @@ def test_counters_keep_all_their_digits(well: Served) -> None:
     assert "accepted=12345678c" in check(well)[1]
 
 
+@pytest.mark.slow
 def test_text_of_remote_servers_stays_text_and_the_line_stays_short(well: Served) -> None:
     for number in range(100):
         well.view.problems.show(Cause.TAKEOVER_BLOCKED, f"|{number}", "554 blocked | load=9 \x1b[2J " + "ü" * 300)

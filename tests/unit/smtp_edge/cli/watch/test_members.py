@@ -66,6 +66,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[Member, Member]]:
         await member.service.stop()
 
 
+@pytest.mark.slow
 async def test_a_state_counts_from_its_change_and_not_from_the_first_question(pair: tuple[Member, Member]) -> None:
     first, second = pair
     await until(lambda: first.told(EventKind.SESSION_UP, second))

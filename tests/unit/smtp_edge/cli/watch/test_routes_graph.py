@@ -28,6 +28,7 @@ def test_the_example_of_the_manual_prints_the_distance_of_each_hop(
     assert {"relay-a 0", "a 1.0", "b 1.0", "relay-b 1.0"} <= set(capsys.readouterr().out.splitlines())
 
 
+@pytest.mark.slow
 def test_the_manual_names_every_attribute(served: Served) -> None:
     graph = nx.parse_graphml(show(served, "routes", "default", "--graph", "graphml"))
     assert graph.graph["class_id"] == "default"

@@ -132,6 +132,7 @@ async def test_mail_that_no_exit_takes_for_its_size_is_reported_as_such(tmp_path
         assert b"Status: 5.3.4" in text
 
 
+@pytest.mark.slow
 async def test_lost_final_reply_of_a_peer_is_asked_of_the_same_peer_only(tmp_path: Path) -> None:
     peer = "peer:" + "b" * 32
     doubt = AttemptResult(OutcomeKind.IN_DOUBT, reason="connection lost after the final dot")
@@ -152,6 +153,7 @@ async def test_lost_final_reply_of_a_peer_is_asked_of_the_same_peer_only(tmp_pat
         assert sink.requests[-1].prefer == peer
 
 
+@pytest.mark.slow
 async def test_mail_in_doubt_does_not_stand_before_the_rest(tmp_path: Path) -> None:
     peer = "peer:" + "b" * 32
     doubt = AttemptResult(OutcomeKind.IN_DOUBT, reason="connection lost after the final dot")
@@ -256,6 +258,7 @@ async def test_permanent_refusal_sends_one_report_which_is_attempted_too(tmp_pat
         assert [r.address for r in report.envelope.recipients] == ["sue@example.net"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", [NoHop(Obstacle.EVERY_PATH_BACK), NoHop(Obstacle.TOO_MANY_HOPS)])
 async def test_after_a_rest_a_message_that_saw_every_relay_begins_a_second_round(tmp_path: Path, reason: str) -> None:
     class Exhausted(Sink):

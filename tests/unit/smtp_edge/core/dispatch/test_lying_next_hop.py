@@ -132,6 +132,7 @@ def expected(step: str, lie: str) -> tuple[int, int, int]:
     return 1, 1, 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keywords", [KEYWORDS, ("CHUNKING",)], ids=["pipelined", "one by one, BDAT"])
 @pytest.mark.parametrize(
     "lie", [lie if lie in ("5yz", "resetting") else pytest.param(lie, marks=pytest.mark.slow) for lie in LIES]
@@ -171,6 +172,7 @@ async def test_a_hop_that_defers_for_long_gets_the_message_once_in_the_end(tmp_p
         assert script.times <= 0
 
 
+@pytest.mark.slow
 async def test_mail_is_delivered_once_after_a_refused_connection(tmp_path: Path) -> None:
     port = find_port(set())
     honest = SmtpServer(Script())

@@ -94,6 +94,7 @@ class FindingContract:
         narrow_recipients(record, found.facts, build_condition(Field.RECIPIENT, ["old@"]), (), 10)
         assert [list(outcome.recipients) for outcome in record.outcomes] == [["new@example.net"]]
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("small_blocks")
     async def test_the_index_and_short_pages_change_no_result(
         self, store: DatabaseStore, monkeypatch: pytest.MonkeyPatch
@@ -213,6 +214,7 @@ class FindingContract:
         assert len(await find_all(store, Query((build_word_condition("unknown"),)))) == 9
         assert await find_all(store, Query(names=(found[0],))) == found[:1]
 
+    @pytest.mark.slow
     async def test_a_flood_of_refusals_takes_bounded_room_and_is_counted_whole(self, store: DatabaseStore) -> None:
         store.configure(structs.replace(store._settings, refusals_max=150))
         store.finder.record_refusal(build_refused("192.0.2.1"))

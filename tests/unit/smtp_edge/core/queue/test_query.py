@@ -75,6 +75,7 @@ def test_a_pasted_line_finds_the_mail_that_it_names(line: str, found: bool) -> N
     assert Query(tuple(map(build_word_condition, split_words(line)))).matches(mail) is found
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.lists(st.sampled_from([*'aA@.*?"<>[ \\\nßİü1:', "xn--", "=?utf-8?q?", "?=", "ago", "dec"]), max_size=12))
 def test_any_text_is_a_pattern_and_the_index_hides_no_match(pieces: list[str]) -> None:

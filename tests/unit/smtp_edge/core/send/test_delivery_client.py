@@ -403,6 +403,7 @@ async def test_handshakes_that_a_host_serves_in_turn_do_not_time_out(monkeypatch
     assert {result.kind for result in results} == {OutcomeKind.ACCEPTED}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reply", "kind", "logins"),
     [

@@ -542,6 +542,7 @@ def policies(mode: Mode, *hosts: str) -> Policies:
     return Policies(example=MtaStsPolicy(mode, hosts or ("a.test",), 86400))
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("8461 4.2", "8461 5a")
 async def test_an_enforced_policy_wants_a_listed_host_with_a_verified_certificate(keys: Keys, tmp_path: Path) -> None:
     wrong = server_context(issue("x", keys.root, names=("x.test",)).write(tmp_path / "x.pem"))

@@ -127,6 +127,7 @@ async def test_one_address_that_does_not_greet_is_no_silence_of_the_host(
     assert ([server.seen.connections for server in servers], len(listener.heard)) == (connections, reports)
 
 
+@pytest.mark.slow
 async def test_a_host_that_is_always_slow_is_learned(client: DeliveryClient) -> None:
     listeners = [Listener() for _ in range(3)]
     async with slow_server(Slow(greeting_s=0.15, reply_s=0.15, final_s=0.15)) as port:

@@ -100,6 +100,7 @@ async def test_a_hook_gets_the_context_and_the_exact_message(hook: Hook, tmp_pat
     assert hook.headers[0]["Authorization"] == "Bearer secret"
 
 
+@pytest.mark.slow
 async def test_a_large_message_reaches_the_hook_complete(hook: Hook) -> None:
     mail = b"Subject: large\r\n\r\n" + bytes(range(33, 127)) * 40_000 + b"\r\n"
     await hook.judge(mail)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -27,6 +28,7 @@ records = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(records, records, records)
 def test_merging_depends_on_neither_order_nor_repetition(one, two, three):
     assert one.merge(two) == two.merge(one)
@@ -34,12 +36,14 @@ def test_merging_depends_on_neither_order_nor_repetition(one, two, three):
     assert one.merge(one) == one
 
 
+@pytest.mark.slow
 @given(records)
 def test_a_report_survives_its_encoding(record):
     report = Report({"a": record}, "key", ("a",), True)
     assert parse_report(report.encode()) == report
 
 
+@pytest.mark.slow
 @given(records, st.integers(0, 80), st.text('[]{},:"-0129eaflsnu', max_size=6))
 def test_a_damaged_report_raises_only_value_error(record, at, text):
     encoded = Report({"a": record}).encode()

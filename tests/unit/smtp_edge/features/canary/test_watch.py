@@ -126,6 +126,7 @@ def test_a_canary_from_before_the_verdict_brings_no_host_back():
     assert [change[1] for change in sender.run(3 * HOUR_S).changes] == ["aside"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("quota", "most"), [("100/day", 5), ("200/day", 10), ("30/day", 1), ("1000/hour", 50)])
 def test_canaries_use_at_most_a_twentieth_of_a_quota_also_in_trouble(quota, most):
     period_s = parse_limit(quota).period_s

@@ -414,6 +414,7 @@ def test_a_new_session_deletes_the_pieces_of_a_message_that_was_never_completed(
         assert kept._connection.execute("SELECT queue_id FROM piece").fetchall() == [("a",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_of_earlier_release", [False, True])
 def test_the_file_shrinks_after_its_copies_have_ended(tmp_path: Path, is_of_earlier_release: bool) -> None:
     if is_of_earlier_release:

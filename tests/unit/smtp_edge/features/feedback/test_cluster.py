@@ -74,6 +74,7 @@ def test_mail_stays_where_it_is_if_all_are_blocked_or_the_content_is_blamed(host
         assert min(mesh.shares(since=35).values()) > 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refuses", "dies"])
 def test_mail_waits_out_a_short_fault_of_the_provider_that_is_not_blocked(fault):
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -92,6 +93,7 @@ def test_mail_waits_out_a_short_fault_of_the_provider_that_is_not_blocked(fault)
         assert sum(at > 24 for at in mesh.ledger.bounced_later) <= 1, "only a test may be lost"
 
 
+@pytest.mark.slow
 def test_a_report_outlasts_a_kill_and_waits_for_the_node_that_has_the_message():
     with Mesh(seed=1, sample_s=0) as mesh:
         build(mesh, "ab")
@@ -124,6 +126,7 @@ def suppress(mesh: Mesh, relay: str, addresses: list[str]) -> None:
     mesh.relays[relay].order(lambda node: node.feedback.running.stored_list.suppress(addresses, "root", "", 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("senders", "result"), [("b", "matched"), ("aa", "ambiguous"), ("ab", "ambiguous")])
 def test_a_bounce_that_fits_two_messages_counts_only_for_the_address(senders, result):
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -143,6 +146,7 @@ def test_a_bounce_that_fits_two_messages_counts_only_for_the_address(senders, re
         assert notes_count == (result == "matched")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("senders", ["aa", "ab"])
 def test_a_message_id_that_was_used_twice_names_neither_message(monkeypatch, senders):
     monkeypatch.setattr(Report, "fit", lambda *_: Fit.NAMED)  # simulated clients cannot choose a Message-ID
@@ -160,6 +164,7 @@ def test_a_message_id_that_was_used_twice_names_neither_message(monkeypatch, sen
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("complaint_id", "suppressing"), [("", "a"), ("1", "")])
 def test_a_complaint_suppresses_only_a_known_author(complaint_id, suppressing):
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -184,6 +189,7 @@ def test_a_report_by_mail_is_counted_and_suppresses_nobody(kind):
         assert (mesh.relays["a"].node.counters.reports["", "matched"], list_suppressing(mesh)) == (1, "")
 
 
+@pytest.mark.slow
 def test_unmatched_reports_give_way_and_are_named_until_one_matches(monkeypatch):
     monkeypatch.setitem(inbox.WAITING_MAX, True, 7)
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -221,6 +227,7 @@ def test_an_outage_is_noticed_although_each_node_sees_only_four_addresses(restar
         assert ("domain-outage", "big.test") in [(finding.cause, finding.subject) for finding in mesh.health()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("priority", "dies", "bounced"), [("normal", "", 1), ("high", "", 0), ("normal", "a", 0)])
 def test_a_returning_node_catches_up_unless_mail_is_urgent_or_nobody_answers(priority, dies, bounced):
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -237,6 +244,7 @@ def test_a_returning_node_catches_up_unless_mail_is_urgent_or_nobody_answers(pri
         assert (mesh.accepted, mesh.bounced, mesh.queued) == (1, bounced, 0)
 
 
+@pytest.mark.slow
 def test_a_lone_node_fills_its_damaged_file_from_memory():
     with Mesh(seed=1, sample_s=0) as mesh:
         build_single(mesh, "a")
@@ -254,6 +262,7 @@ def test_a_lone_node_fills_its_damaged_file_from_memory():
         assert list_suppressing(mesh) == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["", "-wal"])
 @pytest.mark.parametrize("content", [None, b"", b"no database" * 9000], ids=["removed", "emptied", "overwritten"])
 def test_an_idle_node_fills_a_file_that_is_lost_while_it_is_open(suffix, content):
@@ -300,6 +309,7 @@ def test_a_full_list_is_named_and_takes_no_further_address(monkeypatch):
         assert ([finding.cause for finding in mesh.health()], list_suppressing(mesh)) == (["suppression-full"], "")
 
 
+@pytest.mark.slow
 def test_a_dead_address_is_offered_twice_in_the_whole_cluster():
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.feedback()

@@ -42,6 +42,7 @@ class Cluster:
                 self.steering.apply(fact)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(50 if FULL else 1))
 def test_an_ordinary_week_suspends_no_exit(seed):
     rng, cluster = random.Random(seed), Cluster()

@@ -155,6 +155,7 @@ def list_places(value):
 ANY_JSON = st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=3)
 
 
+@pytest.mark.slow
 @given(kind=st.sampled_from(sorted(REQUESTS)), place=st.integers(0, 100), value=ANY_JSON)
 def test_any_value_in_any_place_gives_reports_or_a_refusal(kind, place, value):
     request = json.loads(json.dumps(samples.ses_event(status="5.1.1") if kind == "ses" else REQUESTS[kind]))

@@ -263,6 +263,7 @@ async def test_one_refused_recipient_refuses_the_message(tmp_path: Path) -> None
     assert [item.stage for item in logged] == ["rcpt", "rcpt", "rcpt", "data"]
 
 
+@pytest.mark.slow
 async def test_logins_need_tls_and_guessing_is_limited(tmp_path: Path) -> None:
     certificate, key, tls = write_certificate(tmp_path)
     tls.check_hostname = False
@@ -390,6 +391,7 @@ async def test_a_client_that_leaves_frees_its_key(tmp_path: Path) -> None:
         assert (await post(door, headers=key))[0] == 202
 
 
+@pytest.mark.slow
 async def test_a_reload_closes_idle_connections_and_applies_to_new_ones(tmp_path: Path) -> None:
     async def find_nothing(key: str) -> None:
         return None
@@ -455,6 +457,7 @@ async def test_connections_are_limited_and_a_drain_lets_a_request_finish(tmp_pat
         await wait_until_idle(door)
 
 
+@pytest.mark.slow
 def test_damaged_requests_are_refused_or_give_a_clean_header() -> None:
     rng = random.Random(45)
     for _ in range(500):

@@ -156,6 +156,7 @@ def test_the_wait_is_found_in_the_header_or_the_text(field: str, text: str, wait
     assert find_wait_s(Response(429, {"retry-after": field}), text, datetime(2026, 1, 1, tzinfo=UTC)) == wait_s
 
 
+@pytest.mark.slow
 def test_damaged_messages_and_responses_raise_nothing() -> None:
     rng = random.Random(1)
     for _ in range(200):

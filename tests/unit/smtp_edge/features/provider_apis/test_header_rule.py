@@ -65,6 +65,7 @@ def check(seed: int) -> str:
     return "fits" if fits else "hidden"
 
 
+@pytest.mark.slow
 def test_the_people_whom_the_api_would_reach_are_exactly_the_recipients() -> None:
     outcomes = [check(seed) for seed in range(700)]
     assert all(outcomes.count(outcome) > 25 for outcome in ("fits", "hidden", "malformed"))

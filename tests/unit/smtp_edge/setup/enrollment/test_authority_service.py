@@ -152,6 +152,7 @@ def try_names(serving: Serving, *names: str, workers: int = 1) -> list[str]:
     return given
 
 
+@pytest.mark.slow
 def test_names_in_use_are_not_given_out(tmp_path: Path) -> None:
     names = ("mx1", "MX1", "mx2", "desk", "ab" * 16, "mx3", "mx3")
     assert try_names(Serving(tmp_path, invitation(nodes_max=9)), *names) == ["mx3"]

@@ -120,6 +120,7 @@ def test_copies_are_found_beside_main_or_in_a_tree_but_never_in_etc(tmp_path: Pa
     assert (machine.locate("/etc/aliases"), machine.locate("/etc/passwd")) == (str(tmp_path / copy), None)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(st.lists(st.sampled_from([*"${}()?:=<!\n #,", "a", "x", "1", "level", "x = ", "-o"]), max_size=25).map("".join))
 def test_garbage_raises_only_our_error(text: str) -> None:

@@ -716,6 +716,7 @@ NAMES = st.sampled_from(list(DEFAULTS)) | st.sampled_from(FURTHER_NAMES.split())
 VALUES = st.lists(st.sampled_from(WORDS.split()), max_size=3).map(" ".join)
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.dictionaries(NAMES, VALUES, max_size=3))
 def test_any_values_give_toml_that_lists_them_or_our_error(values: dict[str, str]) -> None:

@@ -20,6 +20,7 @@ from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
 from tests.unit.smtp_edge.tools.web.console_requests import ask
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "count", "step_s"), [("hour", 60, 60), ("day", 96, 900), ("week", 168, 3600)])
 async def test_each_provider_has_its_figures_in_the_period_in_which_they_arose(
     served: Served, browser: ClientSession, name: str, count: int, step_s: int
@@ -58,6 +59,7 @@ def test_percentiles_are_taken_from_the_sum_of_all_nodes() -> None:
     assert [(it["delivered"], it["p95"]) for it in provider["periods"]] == [(0, None), (100, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view", ["charts", "day", "search"])
 async def test_a_lost_history_is_named(served: Served, browser: ClientSession, view: str) -> None:
     node = served.view

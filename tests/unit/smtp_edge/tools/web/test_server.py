@@ -61,6 +61,7 @@ async def test_the_page_shows_what_the_relay_says(browser: ClientSession, served
     assert page["error"] == ""
 
 
+@pytest.mark.slow
 async def test_an_order_reaches_the_relay_and_its_refusal_the_page(browser: ClientSession, served: Served) -> None:
     await read_page(browser)
     drained = await ask(browser, "call/DrainNode", DRAIN)
@@ -69,6 +70,7 @@ async def test_an_order_reaches_the_relay_and_its_refusal_the_page(browser: Clie
     assert "nothing" in await ask(browser, "call/DrainHost", {"request": {"host": "nothing"}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), [("relay", "relay-a"), ("host", "a")])
 async def test_the_short_form_of_a_drain_works(browser: ClientSession, served: Served, kind: str, name: str) -> None:
     before = served.view.overrides.orders
@@ -144,6 +146,7 @@ def test_the_front_end_parses_no_text_as_markup_and_names_no_other_site() -> Non
     assert [path.name for path in STATIC.rglob("*.*") if forbidden.search(path.read_text("utf-8"))] == []
 
 
+@pytest.mark.slow
 async def test_an_act_changes_only_what_was_counted_and_works_once(
     browser: ClientSession, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +160,7 @@ async def test_an_act_changes_only_what_was_counted_and_works_once(
     assert "no longer valid" in await ask(browser, "act", {"ticket": count["ticket"]})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("late_age_s", "states", "missing"),
     [(0, ["held", "held", "queued"], 0), (60, ["queued"] * 3, 1)],
@@ -191,6 +195,7 @@ async def test_a_large_queue_is_counted_from_its_totals_and_later_mail_is_still_
     assert (done["total"], len(done["missing"])) == (states.count("held"), missing)
 
 
+@pytest.mark.slow
 async def test_an_act_leaves_the_deliveries_of_a_message_that_the_filter_left_out(
     browser: ClientSession, served: Served
 ) -> None:
@@ -201,6 +206,7 @@ async def test_an_act_leaves_the_deliveries_of_a_message_that_the_filter_left_ou
     assert [(row["class_id"], row["state"]) for row in rows] == [("default", "queued"), ("partners", "held")]
 
 
+@pytest.mark.slow
 async def test_mail_that_has_left_since_the_count_is_skipped(browser: ClientSession, served: Served) -> None:
     picked = {"relay-a": [put(served).entry.queue_id]}
     first, second = [await ask(browser, "count", {"action": "remove", "filter": {}, "picked": picked}) for _ in "12"]
@@ -214,6 +220,7 @@ async def test_an_empty_selection_never_means_all_mail(browser: ClientSession, s
     assert (await ask(browser, "count", {"action": "remove", "filter": {}, "picked": {"relay-a": []}}))["total"] == 0
 
 
+@pytest.mark.slow
 async def test_the_pages_of_the_queue_list_each_delivery_once(
     browser: ClientSession, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ async def get(proxy: ClientSession, path: str, headers: dict[str, str]) -> int:
         return answer.status
 
 
+@pytest.mark.slow
 async def test_nothing_is_shown_without_a_login(proxy: ClientSession) -> None:
     paths = ["/", "/console/", "/console/main.js", "/console/events", "/search", "/console/none"]
     assert {await get(proxy, path, {}) for path in paths} == {401}
@@ -61,11 +62,13 @@ async def test_nothing_is_shown_without_a_login(proxy: ClientSession) -> None:
     assert {await get(proxy, "/", headers) for headers in (*odd, log_in("ann", ""), log_in("eve"))} == {401}
 
 
+@pytest.mark.slow
 async def test_the_proxy_may_keep_or_remove_the_path_but_not_change_the_host(proxy: ClientSession) -> None:
     assert {await get(proxy, path, log_in("ann")) for path in ("/console", "/console/main.js", "/main.js")} == {200}
     assert await get(proxy, "/console/", log_in("ann", Host="127.0.0.1")) == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("user", "origin", "status"),
     [("sue", ORIGIN, 200), ("ann", ORIGIN, 403), ("sue", "http://mail.example.org", 403), ("sue", "null", 403)],
@@ -78,6 +81,7 @@ async def test_only_an_operator_at_the_consoles_own_page_changes_things(
     assert bool(served.view.overrides.draining) == (status == 200)
 
 
+@pytest.mark.slow
 async def test_the_open_page_of_a_removed_user_gets_no_more(proxy: ClientSession, tmp_path: Path) -> None:
     async with proxy.get("/console/events", headers=log_in("ann")) as events:
         async for line in events.content:
@@ -91,6 +95,7 @@ async def test_the_open_page_of_a_removed_user_gets_no_more(proxy: ClientSession
     assert await get(proxy, "/console/", log_in("sue")) == 503
 
 
+@pytest.mark.slow
 async def test_a_client_that_guesses_is_blocked_and_others_behind_the_proxy_are_not(proxy: ClientSession) -> None:
     guesser = {"X-Forwarded-For": "192.0.2.2, 192.0.2.1"}
     statuses = [await get(proxy, "/", log_in("ann", password, **guesser)) for password in ("a", "b", "größe")]

@@ -79,6 +79,7 @@ def sent_to(bench: Bench) -> list[str]:
     return sorted(recipient.address for _, job in bench.client.attempts for recipient in job.envelope.recipients)
 
 
+@pytest.mark.slow
 async def test_mail_that_waits_in_memory_is_parted_and_delivered_once(tmp_path: Path) -> None:
     async with opened(tmp_path, ByClass("org", "other")) as (bench, routes):
         await bench.acceptor.accept(message("ann@example.org", "bob@o.test", "cid@example.org"))
@@ -102,6 +103,7 @@ async def test_mail_on_disk_follows_page_by_page(tmp_path: Path, monkeypatch: py
         assert sent_to(bench) == [f"{number}@example.org" for number in range(5)]
 
 
+@pytest.mark.slow
 async def test_an_attempt_in_flight_finishes_and_is_reclassified_if_it_fails(tmp_path: Path) -> None:
     sink = ByClass("default")
     async with opened(tmp_path, sink) as (bench, routes):

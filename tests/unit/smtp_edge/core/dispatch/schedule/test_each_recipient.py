@@ -102,6 +102,7 @@ class Pooled(ByName):
             return await super().route(delivery)
 
 
+@pytest.mark.slow
 async def test_hanging_questions_that_fill_a_pool_spare_the_other_recipients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

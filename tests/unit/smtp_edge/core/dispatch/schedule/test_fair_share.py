@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted, message, refused
@@ -21,6 +23,7 @@ class ByClass(Sink):
         return Route((NextHop(f"host:{delivery.class_id}"),))
 
 
+@pytest.mark.slow
 async def test_a_blocked_class_leaves_active_slots_for_fresh_mail_of_others(tmp_path: Path) -> None:
     async with Bench(tmp_path, ByClass(), active_max=10) as bench:
         for _ in range(30):
@@ -31,6 +34,7 @@ async def test_a_blocked_class_leaves_active_slots_for_fresh_mail_of_others(tmp_
             await until(lambda wanted=number + 1: bench.counters.relayed == wanted)  # type: ignore[misc]
 
 
+@pytest.mark.slow
 async def test_a_blocked_class_leaves_active_slots_for_stored_mail_of_others(tmp_path: Path) -> None:
     async with Bench(tmp_path, ByClass(), active_max=10) as bench:
         for _ in range(30):

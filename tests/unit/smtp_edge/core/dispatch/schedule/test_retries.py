@@ -89,6 +89,7 @@ class SlowToDefer(ScriptedClient):
         return add_readings(DEFERRED, target, job)
 
 
+@pytest.mark.slow
 async def test_other_mail_finds_a_connection_and_a_place_in_memory(tmp_path: Path) -> None:
     client = SlowToDefer()
     async with Bench(tmp_path, Ordered("host:a"), client=client, connections_max=3, active_max=20) as bench:
@@ -136,6 +137,7 @@ def test_mail_without_a_way_waits_as_if_it_had_been_attempted() -> None:
     assert [policy.pause_at_age_s(70, waiting) for waiting in (800, 10_000, 1_000_000)] == [80, 1000, 3600]
 
 
+@pytest.mark.slow
 async def test_retries_are_claimed_and_written_to_disk_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +174,7 @@ async def test_a_retry_that_waits_long_for_its_turn_is_attempted(
         assert len(bench.client.attempts) == 4
 
 
+@pytest.mark.slow
 async def test_mail_without_a_way_does_not_wait_on_disk_behind_retries(tmp_path: Path) -> None:
     client = SlowToDefer()
     async with Bench(tmp_path, Ordered("host:a"), client=client, connections_max=3, active_max=20) as bench:

@@ -182,6 +182,7 @@ async def retry(bench: Bench) -> None:
     await until(lambda: (len(bench.observer.ends), counters.deferred) != before and not bench.dispatcher.active_count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "state"),
     [
@@ -260,6 +261,7 @@ async def test_mail_whose_sink_raises_goes_to_another_exit_at_once(tmp_path: Pat
         assert bench.observer.ends == [("host:box", OutcomeKind.MESSAGE_REFUSED), ("host:other", OutcomeKind.ACCEPTED)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad_count", [1, 20])
 def test_messages_for_which_a_sink_raises_do_not_stop_the_others(
     monkeypatch: pytest.MonkeyPatch, bad_count: int

@@ -53,6 +53,7 @@ def test_a_route_uses_its_quick_host_while_the_slow_one_is_busy() -> None:
         assert (mesh.delivered, mesh.doubled) == (len(mesh.ledger.accepted), 0)
 
 
+@pytest.mark.slow
 def test_mail_waits_for_a_slot_without_asking_the_route_sinks(monkeypatch):
     asked, route = [], MeshRouter.route
 

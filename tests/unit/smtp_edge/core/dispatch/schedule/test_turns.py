@@ -66,6 +66,7 @@ async def test_urgent_mail_gets_the_next_free_connection(tmp_path: Path) -> None
         assert (await send_all(bench, mail))[1] is mail[-1]
 
 
+@pytest.mark.slow
 async def test_no_priority_starves_while_all_have_mail(tmp_path: Path) -> None:
     mail = [build_new(priority=priority) for priority in [LOW] * 5 + [NORMAL] * 12 + [HIGH] * 40]
     async with Bench(tmp_path, Ordered("host:h"), connections_max=1) as bench:
@@ -73,6 +74,7 @@ async def test_no_priority_starves_while_all_have_mail(tmp_path: Path) -> None:
     assert Counter(sent[:42]) == {HIGH: 32, NORMAL: 8, LOW: 2}
 
 
+@pytest.mark.slow
 async def test_a_new_sender_passes_the_mail_of_another_that_waits_on_disk(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered("host:h"), connections_max=1, active_max=10) as bench:
         bench.client.gate = asyncio.Event()

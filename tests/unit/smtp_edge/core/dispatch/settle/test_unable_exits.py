@@ -35,6 +35,7 @@ def build(mesh: Mesh, exits: dict[str, list[str]]) -> None:
     mesh.load("a", 10, until=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "exits",
     [{"a": ["plain", "able"]}, {"a": ["plain"], "b": ["able"]}, {"a": ["able"], "b": ["plain"]}],
@@ -57,6 +58,7 @@ def critical_problems(mesh: Mesh, relay: str) -> list[str]:
     return [problem.text for problem in problems.current() if problem.critical]
 
 
+@pytest.mark.slow
 def test_the_relay_at_which_mail_waits_for_an_able_exit_says_so_until_the_mail_has_left() -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         build(mesh, {"a": ["plain"], "b": ["able"]})
@@ -74,6 +76,7 @@ def test_the_relay_at_which_mail_waits_for_an_able_exit_says_so_until_the_mail_h
         assert mesh.run_until(lambda: not critical_problems(mesh, "a"), 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exits", "limit_s"),
     [
@@ -94,6 +97,7 @@ def test_mail_that_no_exit_can_take_bounces(exits: dict[str, list[str]], limit_s
 MIXED = ["ann@example.org", "café@example.org", "bob@example.org"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", ["a", "b"])
 def test_a_recipient_that_no_exit_can_take_bounces_alone(entry: str) -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -105,6 +109,7 @@ def test_a_recipient_that_no_exit_can_take_bounces_alone(entry: str) -> None:
         assert (mesh.taken("a", "ascii"), mesh.queued) == (2, 0), "the message and one bounce"
 
 
+@pytest.mark.slow
 def test_a_recipient_waits_alone_for_the_exit_that_can_take_it() -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("ascii")

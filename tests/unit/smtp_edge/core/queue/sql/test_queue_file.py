@@ -74,6 +74,7 @@ async def test_a_file_that_was_cut_off_adds_nothing(tmp_path: Path) -> None:
     await store.close()
 
 
+@pytest.mark.slow
 async def test_a_page_of_an_export_ends_when_it_has_enough_mail_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

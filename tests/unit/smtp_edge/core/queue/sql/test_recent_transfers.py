@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ from smtp_edge.core.queue.cut_through import INACCURATE_S, KEPT_S, RecentTransfe
 STEP = st.tuples(st.floats(0, 3 * KEPT_S), st.integers(0, 5))
 
 
+@pytest.mark.slow
 @given(st.lists(STEP, max_size=60))
 def test_a_repeat_is_never_taken_for_the_first(steps: list[tuple[float, int]]) -> None:
     """Messages that were made at some time, and are sent again and again, with their age in whole seconds."""

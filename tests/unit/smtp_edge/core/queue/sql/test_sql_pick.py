@@ -110,6 +110,7 @@ async def test_with_more_classes_than_one_pick_asks_all_get_their_turn(
     assert sum(map(len, found)) == 16
 
 
+@pytest.mark.slow
 async def test_mail_that_lacked_a_way_is_found_among_any_number_of_retries(
     store: SQLiteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -27,6 +28,7 @@ def test_documents_are_written_as_by_the_standard_library(text: str) -> None:
     assert to_json(document) == json.dumps(document, separators=(",", ":"))
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(KEYS), min_size=1))
 def test_a_condition_matches_its_keys_and_no_others(keys: list[tuple[str, int]]) -> None:
     with closing(sqlite3.connect(":memory:")) as connection:

@@ -58,6 +58,7 @@ def snapshot(queue: Path) -> dict[Path, bytes]:
     }
 
 
+@pytest.mark.slow
 async def test_a_sound_queue_is_left_alone(queue: Path) -> None:
     await fill(queue)
     before = (queue / "queue.db").read_bytes()
@@ -66,6 +67,7 @@ async def test_a_sound_queue_is_left_alone(queue: Path) -> None:
     assert (queue / "queue.db").read_bytes() == before
 
 
+@pytest.mark.slow
 async def test_rebuilding_an_intact_queue_changes_nothing(queue: Path) -> None:
     states = await fill(queue)
     report = save(queue, force=True)
@@ -80,6 +82,7 @@ async def test_rebuilding_an_intact_queue_changes_nothing(queue: Path) -> None:
     await store.close()
 
 
+@pytest.mark.slow
 async def test_deliveries_that_are_lost_are_held_for_a_person(queue: Path) -> None:
     states = await fill(queue)
     wreck(queue, leaves(queue, "delivery")[0])
@@ -102,6 +105,7 @@ async def test_deliveries_that_are_lost_are_held_for_a_person(queue: Path) -> No
     await store.close()
 
 
+@pytest.mark.slow
 async def test_only_where_deliveries_may_be_lost_recipients_are_in_doubt(queue: Path) -> None:
     """Ann has had hers, in all messages. Nobody can know that of those beside the page that is lost."""
     store = build_store(queue)
@@ -121,6 +125,7 @@ async def test_only_where_deliveries_may_be_lost_recipients_are_in_doubt(queue: 
     assert set(await read(queue)) == set(names)
 
 
+@pytest.mark.slow
 async def test_mail_data_that_is_lost_leaves_a_damaged_message_in_the_list(queue: Path) -> None:
     states = await fill(queue)
     wreck(queue, *leaves(queue, "body")[2:4])
@@ -137,6 +142,7 @@ async def test_mail_data_that_is_lost_leaves_a_damaged_message_in_the_list(queue
     assert not listed & set(whole)
 
 
+@pytest.mark.slow
 async def test_messages_that_are_lost_are_named_and_their_mail_data_is_kept_as_files(queue: Path) -> None:
     states = await fill(queue)
     wreck(queue, leaves(queue, "entry")[0])
@@ -153,6 +159,7 @@ async def test_messages_that_are_lost_are_named_and_their_mail_data_is_kept_as_f
     assert set(await read(queue)) >= waiting - lost
 
 
+@pytest.mark.slow
 async def test_a_spool_file_that_nobody_names_any_more_is_kept(queue: Path) -> None:
     await fill(queue)
     wreck(queue, *leaves(queue, "entry"))
@@ -166,6 +173,7 @@ async def test_a_spool_file_that_nobody_names_any_more_is_kept(queue: Path) -> N
     assert (report.folder / "report.txt").read_text().startswith("problem: ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left", [b"", None], ids=["empty", "gone"])
 async def test_a_database_that_was_emptied_or_removed_costs_no_spool_file(queue: Path, left: bytes | None) -> None:
     await fill(queue)
@@ -183,6 +191,7 @@ async def test_a_database_that_was_emptied_or_removed_costs_no_spool_file(queue:
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -209,6 +218,7 @@ async def test_an_unrecoverable_database_is_set_aside_for_a_new_queue(
     await store.close()
 
 
+@pytest.mark.slow
 async def test_a_damaged_queue_does_not_start_and_names_the_way_out(queue: Path) -> None:
     await fill(queue)
     (queue / "queue.db").write_bytes(b"not a database" * 10_000)
@@ -302,6 +312,7 @@ async def test_cut_off_at_any_step_it_is_done_by_the_next_one(
     assert not find(queue, "*.ready")
 
 
+@pytest.mark.slow
 async def test_without_space_for_the_new_database_nothing_is_changed(
     queue: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -321,6 +332,7 @@ async def test_without_space_for_the_new_database_nothing_is_changed(
     assert snapshot(queue) == before
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 async def test_files_repaired_by_root_belong_to_the_nodes_user(queue: Path) -> None:
     await fill(queue)
@@ -346,6 +358,7 @@ def test_repairing_a_missing_queue_creates_nothing(queue: Path) -> None:
     assert not queue.exists()
 
 
+@pytest.mark.slow
 async def test_the_command_says_what_it_did(tmp_path: Path) -> None:
     config = tmp_path / "node.toml"
     config.write_text(

@@ -31,6 +31,7 @@ def measure(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.glob("queue.db*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_of_earlier_release", [False, True])
 async def test_the_file_and_its_log_shrink_after_a_backlog(tmp_path: Path, is_of_earlier_release: bool) -> None:
     await (store := build_store(tmp_path)).open()

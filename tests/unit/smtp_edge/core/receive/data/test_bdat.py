@@ -19,6 +19,7 @@ def unstuff(data: bytes) -> bytes:
     return (b"\r\n" + data).replace(b"\r\n.", b"\r\n")[2:]
 
 
+@pytest.mark.slow
 @given(PIECES, st.lists(st.integers(0, 5), max_size=20))
 def test_binary_data_comes_back_as_it_was(pieces: list[bytes], sizes: list[int]) -> None:
     sent = b"".join(pieces)
@@ -51,6 +52,7 @@ def test_text_gets_its_last_line_end_and_its_dots(sent: bytes, kept: bytes, size
     assert not chunks.bare
 
 
+@pytest.mark.slow
 @given(PIECES, st.lists(st.integers(0, 5), max_size=20))
 def test_repaired_text_has_no_bare_line_end_and_no_lone_dot(pieces: list[bytes], sizes: list[int]) -> None:
     kept = convert(TextChunks(repair=True), cut(b"".join(pieces), sizes))

@@ -101,6 +101,7 @@ ATOMS = [b"\r\n", b"\r\n", b"\r", b"\n", b".", b"x", b"x" * 499, b"x" * 998, b"\
 CHUNKS = st.lists(st.lists(st.sampled_from(ATOMS), max_size=3).map(b"".join), max_size=5)
 
 
+@pytest.mark.slow
 @given(CHUNKS, st.sampled_from([lambda: None, lambda: TextChunks(repair=True), BinaryChunks]))
 @example([b"x" * 998, b"\r", b"\n"], lambda: None)
 @example([b"x" * 998, b"x"], lambda: None)
@@ -119,6 +120,7 @@ def test_the_facts_about_the_data_are_true_however_it_is_cut(chunks: list[bytes]
     assert data.is_plain == all(len(line) <= 998 and set(line) <= set(b"Subject: x.") for line in lines)
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from([b"\r\n", b"x", b"x" * 6]), max_size=9).map(b"".join), max_size=5))
 def test_a_long_line_is_refused_however_it_is_cut(chunks: list[bytes]) -> None:
     writer = MailDataWriter(MailDataOptions(100_000, 100_000, line_bytes_max=14), None, ReceiveMemory(1_000_000))

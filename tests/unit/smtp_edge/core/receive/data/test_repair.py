@@ -89,6 +89,7 @@ def test_well_formed_mail_keeps_every_byte(fields: list[bytes], body: bytes, siz
     assert receive(*cut(sent, sizes), refuse=True) == sent
 
 
+@pytest.mark.slow
 @given(TEXTS, SIZES)
 def test_any_data_is_refused_or_becomes_one_well_formed_message(text: bytes, sizes: list[int]) -> None:
     kept = receive(*cut(text + b"\r\n", sizes))

@@ -85,6 +85,7 @@ def test_rates_allow_a_burst_and_then_the_rate() -> None:
     assert crowd.count(ClientEvent.RECIPIENT, "192.0.2.1", 0) is None
 
 
+@pytest.mark.slow
 def test_strangers_do_not_grow_the_memory() -> None:
     buckets = Rates(1, 60)
     for number in range(NAMES_MAX + 10):

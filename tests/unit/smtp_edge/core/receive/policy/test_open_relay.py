@@ -253,6 +253,7 @@ async def test_a_filter_cannot_lend_the_rights_of_its_own_address(tmp_path: Path
         assert not await relays(client, "<sue@here.test>", "<ann@far.test>")
 
 
+@pytest.mark.slow
 async def test_a_password_that_is_wrong_opens_nothing(tmp_path: Path) -> None:
     certificate, key, context = write_certificate(tmp_path)
     users = tmp_path / "users"

@@ -279,6 +279,7 @@ async def test_utf8_addresses_need_smtputf8_and_keep_their_bytes(tmp_path: Path)
         assert message.client.protocol == "UTF8SMTP"
 
 
+@pytest.mark.slow
 def test_a_refused_command_gives_others_their_turn() -> None:
     loop = asyncio.new_event_loop()
     flood, other = SessionOrdeal(loop), SessionOrdeal(loop)
@@ -408,6 +409,7 @@ async def test_commands_behind_starttls_in_the_clear_end_the_session(tmp_path: P
         assert await client.reply() == ""
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("4954 3a")
 async def test_right_and_wrong_passwords(tmp_path: Path, users: Path) -> None:
     certificate, key, context = write_certificate(tmp_path)
@@ -428,6 +430,7 @@ async def test_right_and_wrong_passwords(tmp_path: Path, users: Path) -> None:
         assert message.client.tls.startswith("TLSv1.3 ")
 
 
+@pytest.mark.slow
 async def test_guessing_passwords_ends_the_session(tmp_path: Path, users: Path) -> None:
     certificate, key, context = write_certificate(tmp_path)
     async with open_listener(tmp_path, tls="implicit", certificate=certificate, key=key, auth_users=users) as door:

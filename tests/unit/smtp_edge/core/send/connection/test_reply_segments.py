@@ -31,6 +31,7 @@ async def compare(lines, size):
     assert (by_segment.replies, by_segment.lost) == (by_line.replies, by_line.lost)
 
 
+@pytest.mark.slow
 async def test_each_form_of_a_line_is_read_alike():
     for parts in product(*PARTS):
         await compare([b"".join(parts)], 80)

@@ -86,6 +86,7 @@ async def test_a_transaction_that_moves_is_never_cut() -> None:
         assert (result.kind, taking.bodies) == (OutcomeKind.ACCEPTED, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("5321 4.5.3.2b")
 async def test_the_reply_to_the_final_dot_may_take_longer() -> None:
     slow = Slow(final_s=2 * SILENCE_S)
@@ -96,6 +97,7 @@ async def test_the_reply_to_the_final_dot_may_take_longer() -> None:
         assert (result.kind, slow.bodies) == (OutcomeKind.ACCEPTED, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.rfc("5321 4.5.3.2b")
 async def test_a_host_that_greets_late_gets_its_mail_after_some_attempts() -> None:
     slow = Slow(greeting_s=0.5)
@@ -107,6 +109,7 @@ async def test_a_host_that_greets_late_gets_its_mail_after_some_attempts() -> No
         assert results[-1].kind is OutcomeKind.ACCEPTED
 
 
+@pytest.mark.slow
 async def test_a_probe_that_hangs_after_the_greeting_ends_however_long_the_outage_is(monkeypatch) -> None:
     async def greet(reader, writer) -> None:
         writer.write(b"220 sink.test\r\n")

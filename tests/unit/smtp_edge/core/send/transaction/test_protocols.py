@@ -156,6 +156,7 @@ async def test_doubt_begins_with_the_last_chunk(client: DeliveryClient) -> None:
         assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.IN_DOUBT
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([b"\r\n", b"\r", b"\n", b".", b"..", b"x", b""]), max_size=20), st.data())
 def test_unstuffing_does_not_depend_on_how_data_is_cut(parts: list[bytes], data: st.DataObject) -> None:
     body = b"".join(parts)

@@ -241,6 +241,7 @@ async def test_frames_beyond_the_limit_are_declined(link: Link, monkeypatch) -> 
     assert [reply[:12] for reply in await raw.replies(3)] == ["450 4.5.0 #2", "250 2.0.0 #0", "250 2.0.0 #1"]
 
 
+@pytest.mark.slow
 async def test_no_command_follows_a_stream(link: Link) -> None:
     raw = await link.dial_stream()
     raw.write(b"MAIL FROM:<a@b>\r\n")

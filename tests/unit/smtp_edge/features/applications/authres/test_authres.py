@@ -74,6 +74,7 @@ def test_the_field_quotes_what_strangers_chose() -> None:
     make_field("Authentication-Results", value)
 
 
+@pytest.mark.slow
 @given(st.lists(st.text(max_size=300), max_size=12))
 def test_any_values_make_one_field(values: list[str]) -> None:
     results = [MethodResult("dkim", "fail", (("header.d", value), ("header.s", value))) for value in values]
@@ -238,6 +239,7 @@ def test_a_signature_that_cannot_be_checked_is_reported_as_an_error(value: bytes
     assert look_at((*header, *[Field(b"X: y\r\n")] * 2000))[0] == "neutral"
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -42,6 +42,7 @@ async def check(binding: Binding, domain: str) -> str:
     return (await ask([binding], b"Subject: x\r\n\r\n", sender=f"sue@{domain}")).reply[:3]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("resolver")
 async def test_a_sender_with_a_broken_domain_does_not_switch_the_sink_off() -> None:
     binding = Binding("authres", AuthRes(temperror="fail"))
@@ -49,6 +50,7 @@ async def test_a_sender_with_a_broken_domain_does_not_switch_the_sink_off() -> N
     assert await check(binding, "good.test") == ""
 
 
+@pytest.mark.slow
 async def test_checks_that_wait_for_the_dns_leave_their_turn_to_other_mail(resolver: Resolver) -> None:
     sink = AuthRes("mx.test", threads_max=1)
     await sink.start()

@@ -477,6 +477,7 @@ async def test_a_stranger_hears_once_that_mail_to_the_owners_has_failed(
     assert not village.world.take()
 
 
+@pytest.mark.slow
 async def test_a_loop_with_an_owners_responder_ends_and_the_owner_is_still_obeyed(open_village: Make) -> None:
     village = await make_of(open_village)
     await village.write(OWNER, "talk-request@l.test", "help")

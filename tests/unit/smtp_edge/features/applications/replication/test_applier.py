@@ -104,6 +104,7 @@ async def test_each_recipient_of_a_message_is_counted_once(applier: Applier, pla
     ]
 
 
+@pytest.mark.slow
 async def test_many_at_once_in_any_order_with_repeats_come_out_as_if_one_after_another(
     applier: Applier, place: Place
 ) -> None:

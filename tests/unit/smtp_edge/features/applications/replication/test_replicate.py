@@ -81,6 +81,7 @@ def change(place: Place, seed: int, count: int) -> None:
         place.query(made[min(rng.randrange(5), 2)])
 
 
+@pytest.mark.slow
 async def test_a_table_comes_out_equal_whatever_order_and_repeats_its_messages_have(
     place: Place, other_place: Place
 ) -> None:

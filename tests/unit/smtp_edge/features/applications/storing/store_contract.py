@@ -88,6 +88,7 @@ async def codes(sink: Sink, delivery: Delivery) -> list[int]:
 class StoreContract:
     """The store has mailboxes of Ann and Bob at box.test, empty, and nobody else's."""
 
+    @pytest.mark.slow
     async def test_received_bytes_are_the_bytes_that_are_read(self, shelf: Shelf) -> None:
         assert await codes(shelf.sink, await delivery_of(ANN)) == [250]
         assert await shelf.mails(ANN) == [TRACE + TEXT]
@@ -127,6 +128,7 @@ class StoreContract:
         verdicts = [await shelf.sink.rcpt(Client("192.0.2.1"), envelope, Recipient(name)) for name in (ANN, BOB, EVE)]
         assert verdicts == [None, None, Reject("no such mailbox", 550, "5.1.1")]
 
+    @pytest.mark.slow
     async def test_large_mail_is_never_whole_in_memory(self, shelf: Shelf, tmp_path: Path) -> None:
         delivery = await spooled_delivery(tmp_path / "large", LARGE_BYTES, ANN)
         await codes(shelf.sink, await delivery_of(BOB))  # what is imported by then is not counted
@@ -147,6 +149,7 @@ class StoreContract:
             await deliver(shelf.sink, delivery)
         assert await shelf.mails(ANN) == []
 
+    @pytest.mark.slow
     async def test_a_try_that_is_given_up_leaves_nothing_in_the_way(self, shelf: Shelf, tmp_path: Path) -> None:
         delivery = await spooled_delivery(tmp_path / "large", 4_000_000, ANN)
         for patience in range(0, 40, 3):
