@@ -129,6 +129,11 @@ class Reading:
     """True if the words of an objection blame the form or the signatures of the message."""
 
     @property
+    def is_verdict(self) -> bool:
+        """True if a smart host refuses what the message carries, which holds for all its recipients."""
+        return self.about is About.CONTENT and not (self.is_objection or self.from_destination)
+
+    @property
     def is_unexplained_objection(self) -> bool:
         """True for an objection that may be a verdict in unknown words."""
         return self.is_objection and not self.names_form and self.about is not About.SIZE

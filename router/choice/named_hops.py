@@ -60,6 +60,6 @@ def _describe(case: Case, link: MeasuredLink, bar: Bar) -> NoHop:
     if bar.run is not None:
         return obstacles.wait_for_suspensions({link.hop: bar.run})
     if link.limiter is not None and bar.reason in (*gate.OF_QUOTAS, gate.OVER_RATE):
-        is_brief = link.limiter.is_worth_waiting(case.query.recipients, case.now, urgent=case.query.urgent)
+        is_brief = link.limiter.is_worth_waiting(case.query.demand, case.now)
         return NoHop(Obstacle.OVER_RATE if is_brief else Obstacle.OVER_QUOTA, link.hop.id)
     return NoHop(bar.reason.obstacle, link.hop.id)

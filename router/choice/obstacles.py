@@ -123,7 +123,7 @@ def _is_paced(case: Case, link: MeasuredLink) -> bool:
     if link.hop in case.bars and not case.is_barred(link.hop, *gate.OF_QUOTAS):
         return False
     is_delayed = link.is_paced(case.now) or case.is_barred(link.hop, gate.QUOTA_UNCONFIRMED, gate.QUOTA_BY_TURNS)
-    return is_delayed and limiter.is_worth_waiting(case.query.recipients, case.now, urgent=case.query.urgent)
+    return is_delayed and limiter.is_worth_waiting(case.query.demand, case.now)
 
 
 def blame_suspensions(case: Case, answer: NoHop) -> NoHop:

@@ -46,6 +46,8 @@ TRIAL_MIN_S = 0.05
 """The shortest gap between two test messages in a pause. With a higher value, the end of a pause is noticed later."""
 TRIAL_FIRST_S = 0.25
 """The first gap, unless the learned rate is quicker. With a lower value, each pause has more refusals."""
+TRIAL_BATCH_S = 1.0
+"""The gap after a refused batch is a quarter of its time at the learned rate, up to this time."""
 TRIAL_SOON_S = 10.0
 """The gap is a quarter of the pause so far for each node, up to this time. Later it is a fifteenth of the pause."""
 TRIAL_LAST_S = 1.0
@@ -56,6 +58,11 @@ LONG_PAUSE_S = 90.0
 """A host that refuses mail for longer has no rate to be learned: its quota is used up, or it is out of order."""
 CLOSED_S = 4.0
 """A host is closed after a pause of this length. With a lower value, more urgent mail goes to backup hosts."""
+GAP_MAX_S = 20.0
+"""The longest gap that a learned rate puts after a transaction, unless a single recipient takes longer.
+
+With a higher value, a rate that was estimated too low stops all mail for longer.
+"""
 QUIET_TIMES = (QuietTime(62, 35), QuietTime(130, 70), QuietTime(600, 330))
 """These outlast lock-outs of 30 seconds, one minute and five minutes."""
 CROWDED_S = 8.0
@@ -124,6 +131,7 @@ class LearnedRate:
         """Whether a configured rate spaces the messages too, so that tests and the restart need not begin slowly."""
         self._began_at = -math.inf
         """When the last message began."""
+        self._last_cost = 1
         self._relays = 1
         """How many nodes, with this one, have a backlog for the host."""
 
@@ -154,6 +162,8 @@ class LearnedRate:
         """When the measurement began."""
         self._taken = 0
         """The messages that were accepted since `_measured_at`."""
+        self._largest = 1
+        """The highest cost of a message that has begun since `_measured_at`."""
         self._last_period: deque[Turn] = deque()
         """The turns of the `PACED_MAX_S` up to the latest one. A host that closes may have counted them all."""
         self._account_count = 0
@@ -209,6 +219,8 @@ class LearnedRate:
         `idle_s` is how long nothing was under way: idle time spoils the measurement of the host's rate.
         """
         self._began_at = now
+        self._last_cost = cost
+        self._largest = max(self._largest, cost)
         if self.paused_at is not None:
             had_waiting_mail = now < self.next_at + max(IDLE_S, self._compute_trial_gap_s())
             self._measuring &= had_waiting_mail
@@ -217,10 +229,15 @@ class LearnedRate:
             had_waiting_mail = min(idle_s, now - self.next_at) <= IDLE_S
             self._measuring &= had_waiting_mail
             if self.rate < math.inf:
-                self.next_at = max(self.next_at, now - SLACK_S) + cost / self.rate
+                self.next_at = max(self.next_at, now - SLACK_S) + self._compute_gap_s(cost)
             elif (resumed_s := now - self._resumed_at) < MEASURE_S and not self.is_paced:
                 rate = RESTART_MPS * 2 ** (resumed_s / RESTART_DOUBLING_S)
                 self.next_at = max(self.next_at, now - SLACK_S) + 1 / rate
+
+    def give_back(self, cost: int) -> None:
+        """Shorten the gap after a message that has used less than `begin` was told."""
+        if self.paused_at is None:
+            self.next_at = max(self.next_at - cost / self.rate, self._not_before)
 
     def refuse(self, began: float, now: float, sender: str, *, long: bool, crowded: bool = False) -> None:
         """Pause sending, or prolong the pause, because the host has refused a message for exceeding its rate.
@@ -275,7 +292,6 @@ class LearnedRate:
         used-up quota or a limit for one sender. Such a limit is assumed if two pauses in a row have met only the mail
         of one sender, the `_suspect`, and another sender's message has ended both.
         """
-        self._taken += cost
         if self.paused_at is None:
             self.grow(now)
         elif began > self.paused_at and now >= self._not_before:
@@ -292,7 +308,8 @@ class LearnedRate:
             # repeated, because it has more likely outlasted an outage or a quota than a lock-out.
             self._lockout_s = self._quiet_s if self._quiet_s < LONG_PAUSE_S else 0.0
             # A test after a long gap may have needed a new session, so that the host has counted it late.
-            self.next_at = (now if was_closed else self._began_at) + cost / self.rate
+            self.next_at = (now if was_closed else self._began_at) + self._compute_gap_s(cost)
+        self._taken += cost  # a message that ends a pause is paid for by the time after it
         self._remember(Turn(now, cost))
 
     def note_spent(self, now: float, cost: int) -> None:
@@ -382,7 +399,10 @@ class LearnedRate:
             self._begin_measurement(resumed_at)
         else:
             self._slow_down()
-        if (span_s := resumed_at - self._measured_at) >= max(MEASURE_S, MEASURE_MESSAGES / self.rate):
+        span_s = resumed_at - self._measured_at
+        # Single recipients slip through while a batch is refused, so the count must cover several batches.
+        covers_batches = self._taken >= MEASURE_MESSAGES * (self._largest - 1)
+        if covers_batches and span_s >= max(MEASURE_S, MEASURE_MESSAGES / self.rate):
             # A measurement is ignored if other nodes were still sharing the limit for most of it.
             if self._measured_at + span_s / 2 > self._disturbed_until:
                 self._use_measurement(span_s)
@@ -393,6 +413,7 @@ class LearnedRate:
     def _begin_measurement(self, at: float) -> None:
         self._measuring = True
         self._measured_at = at
+        self._largest = 1
         self._taken = 0
 
     def _slow_down(self) -> None:
@@ -444,6 +465,9 @@ class LearnedRate:
         own_count = sum(turn.cost for turn in self._last_period)
         return max(own_count, self._account_count / self._relays) / max(PACED_MAX_S, self._refusing_s)
 
+    def _compute_gap_s(self, cost: int) -> float:
+        return min(cost / self.rate, max(GAP_MAX_S, 1 / self.rate))
+
     def _compute_trial_gap_s(self) -> float:
         """Return the time between two messages that test whether a throttling host takes mail again.
 
@@ -455,7 +479,8 @@ class LearnedRate:
         if not (self.is_paced or self._is_for_one_sender):
             shortest_s = max(shortest_s, min(1 / self.rate, TRIAL_FIRST_S) if self.settled else TRIAL_FIRST_S)
         by_pause_s = min(self._refusing_s * self._relays / 4, max(TRIAL_SOON_S, self._refusing_s / 15), TRIAL_MAX_S)
-        return max(shortest_s, by_pause_s)
+        by_cost_s = min(TRIAL_BATCH_S, (self._last_cost - 1) / self.rate / 4)
+        return max(shortest_s, by_pause_s, by_cost_s)
 
 
 class LearnedConnections:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 UNITS_S = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 7 * 86_400, "month": 31 * 86_400}
 """The length of each unit of time. A rolling month has 31 days, so that no real month is longer."""
@@ -58,14 +58,9 @@ class Limit:
         """Whether the period is so long that the limit may be used up at once, instead of evenly."""
         return self.period_s > PACED_MAX_S
 
-    def cost(self, recipients: int, recipients_max: int = 0) -> int:
-        """Return how much of the limit a message uses.
-
-        A message with more than `recipients_max` recipients is sent in several transactions, each of which counts.
-        """
-        if self.recipients:
-            return recipients
-        return math.ceil(recipients / recipients_max) if recipients_max else 1
+    def cost(self, recipients: int) -> int:
+        """Return how much of the limit a transaction with this many recipients uses."""
+        return recipients if self.recipients else 1
 
     def slot(self, wall: float) -> int:
         """Return the number of the time slot in which a message is counted if it is sent at the Unix time `wall`."""
@@ -83,6 +78,16 @@ class Limit:
         """
         slot = self.slot(wall)
         return range(slot, slot + 2) if self.calendar else range(slot - SLOTS, slot + SLOTS)
+
+
+class Demand(NamedTuple):
+    """What a delivery asks of the limits of a next hop."""
+
+    recipients: int = 1
+    urgent: bool = False
+    """Whether the delivery has high priority, so that it may use the reserve of a quota."""
+    is_rest: bool = False
+    """Whether the delivery is what remains of a divided message, and has had to wait for a quota."""
 
 
 def parse_limit(given: object) -> Limit:

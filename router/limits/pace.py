@@ -63,6 +63,8 @@ class Pace:
         """The cost that this node sends in a second."""
         self._accepted = MovingRate(tau_s)
         """The cost that the host accepts in a second."""
+        self._tau_kept_until = -math.inf
+        """Until this time, that average spans several transactions of the largest recent size."""
         self._accepted_percent = 0
         """The share of the limit that the host accepts from this node."""
         self._senders: set[str] = set()
@@ -96,8 +98,18 @@ class Pace:
             self.next_at = max(self.next_at, now - SLACK_S) + cost * self._span_s / self.part
         self._sent.add(cost, now)
 
+    def give_back(self, cost: int) -> None:
+        """Shorten the gap after a message that has used less than `spend` was told."""
+        if self.part:
+            self.next_at -= cost * self._span_s / self.part
+
     def accept(self, cost: int, now: float) -> None:
         """Count a message that the host has accepted, or refused for good. Either has made use of its turn."""
+        tau_s = max(USE_TAU_S, USE_TAU_GAPS * cost * self.limit.period_s / self.limit.count)
+        if tau_s >= self._accepted.tau_s or now >= self._tau_kept_until:
+            self._accepted.add(0, now)
+            self._accepted.tau_s = tau_s
+            self._tau_kept_until = now + tau_s
         self._accepted.add(cost, now)
 
     def step_aside(self) -> None:

@@ -227,6 +227,7 @@ class Sites:
                 outcome.began,
                 size_bytes=outcome.size_bytes,
                 recipients=outcome.recipients,
+                recipients_left_out=outcome.recipients_left_out,
             )
         return outcome
 

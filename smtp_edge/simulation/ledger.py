@@ -34,7 +34,9 @@ class Ledger:
     accepted: dict[str, float] = field(default_factory=dict)
     """When the submission of each accepted message began."""
     deliveries: dict[str, int] = field(default_factory=dict)
-    """How many times each message has reached a smart host."""
+    """How many times each message has reached a smart host for the same recipient."""
+    copies: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """That number for each message and recipient."""
     arrived: dict[str, float] = field(default_factory=dict)
     """When each message first reached a smart host, plus the time by which that host delays it."""
     bounced: dict[str, float] = field(default_factory=dict)
@@ -83,13 +85,15 @@ class Ledger:
         if (sender, to) in pairwise(trace):
             self.repeats += 1
 
-    def delivered(self, name: str, host: str, now: float, delay_s: float = 0.0) -> None:
+    def delivered(self, name: str, recipients: Sequence[str], host: str, now: float, delay_s: float = 0.0) -> None:
         """Record that a smart host has accepted a message, which it delivers after `delay_s`, or never."""
         if delay_s == math.inf:
             self.swallowed += 1
         elif delay_s > 0:
             self.late += 1
-        self.deliveries[name] = self.deliveries.get(name, 0) + 1
+        for recipient in set(recipients):
+            self.copies[name, recipient] += 1
+            self.deliveries[name] = max(self.deliveries.get(name, 0), self.copies[name, recipient])
         self.by_host.setdefault(host, []).append(now)
         if name not in self.arrived and delay_s < math.inf:
             self.arrived[name] = now + delay_s

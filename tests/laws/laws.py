@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from tests.laws import rates
+from tests.laws import ordinary_days, rates
 from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
 from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
 from tests.laws.playing import DRAIN_MAX_S, Run, play
@@ -54,6 +54,9 @@ LAWS = {
     "fault": Law(Drawing.past_fault, 5, is_after_faults=True),
     "waiting": Law(Drawing.long_fault, 45),
 }
+ORDINARY = "ordinary"
+"""The name of the check that has absolute bars, and compares no pair."""
+CHECKS = (*LAWS, ORDINARY)
 
 
 @dataclass(frozen=True)
@@ -79,12 +82,21 @@ class Comparison(NamedTuple):
 
 def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) -> Verdict:
     """Draw a pair for a law, and judge it. An exception in a node breaks the law too."""
+    if name == ORDINARY:
+        return judge_ordinary_day(seed)
     law = LAWS[name]
     pair = law.draw(Drawing(f"{name} {seed}", troubles, is_wide=seed >= WIDE_SEED_MIN))
     try:
         return judge_waiting(law, pair, seed) if name == "waiting" else judge(law, pair, seed)
     except Exception:
         return Verdict(0, Counter(), "\n".join([traceback.format_exc(), *pair.describe()]))
+
+
+def judge_ordinary_day(seed: int) -> Verdict:
+    """Draw a day without any fault, and judge it by the bars of `ordinary_days.py`."""
+    day = ordinary_days.draw_day(seed)
+    breaches = list(ordinary_days.list_breaches(ordinary_days.play_day(day, seed)))
+    return Verdict(day.recipients, Counter(), "\n".join([*breaches, str(day)]) if breaches else "")
 
 
 def judge(law: Law, pair: Pair, seed: int) -> Verdict:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import note
 
 from router.decision import AttemptOutcome, ExitHop, OutcomeKind
-from router.limits.limit import parse_limit
+from router.limits.limit import Demand, parse_limit
 from router.policy import RouteRule
 from smtp_edge.auth.api import Authenticator
 from smtp_edge.auth.guard import Guard
@@ -200,7 +200,11 @@ def test_a_node_counts_what_a_host_may_have_taken_whatever_is_reloaded_meanwhile
             taken += [] if kind is OutcomeKind.MESSAGE_REFUSED else [Mail(count - refused)]
         mail = Mail(dice.randint(1, LARGEST.recipients))
         fits = all(quota.find_room([*taken, *in_flight, mail], now) >= 0 for quota in quotas)
-        assert engine.limits.limiters[hop].admits(mail.recipients, now) == fits, (quotas, taken, in_flight, mail)
+        limiter = engine.limits.limiters[hop]
+        demand = Demand(mail.recipients)
+        allowed = limiter.count_recipients(demand) if limiter.admits(demand, now) else 0
+        assert not allowed or all(quota.find_room([*taken, *in_flight, Mail(allowed)], now) >= 0 for quota in quotas)
+        assert (allowed == mail.recipients) == fits, (quotas, taken, in_flight, mail)
         if fits:
             engine.begin(hop, CLASS, now, recipients=mail.recipients)
             in_flight.append(mail)

@@ -9,6 +9,12 @@ from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.queue.entry import Key
 from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey, build_lane, find_line, find_sender, find_share
 
+UNRECORDED_MAX = 300
+"""No transaction of stored mail begins while this many recipients have a message, and the queue does not say so yet.
+
+A crash sends them the message again. With a lower value, a slow disk costs more throughput.
+"""
+
 
 class ActiveSet:
     """All deliveries in memory, whether waiting or being attempted.
@@ -16,7 +22,12 @@ class ActiveSet:
     `limit` returns how many there should be at most. Callers check it before they load more; `enter` does not.
     """
 
-    def __init__(self, limit: Callable[[], int]) -> None:
+    def __init__(self, limit: Callable[[], int], on_recorded: Callable[[], None] = lambda: None) -> None:
+        """Start empty. `on_recorded` is called when `awaits_commit` has become False."""
+        self._on_recorded = on_recorded
+        self._unrecorded: dict[WaitingDelivery, int] = {}
+        """The number of recipients of each delivery that has been sent, and whose outcome is not stored yet."""
+        self._unrecorded_count = 0
         self.limit = limit
         self._deliveries: dict[Key, WaitingDelivery] = {}
         self._taken: dict[GroupKey | LaneKey, int] = {}
@@ -50,6 +61,21 @@ class ActiveSet:
         if self._deliveries.get(waiting.key) is waiting:
             del self._deliveries[waiting.key]
             self._count(waiting, -1)
+            was_waiting = self.awaits_commit
+            self._unrecorded_count -= self._unrecorded.pop(waiting, 0)
+            if was_waiting and not self.awaits_commit:
+                self._on_recorded()
+
+    def note_sent(self, waiting: WaitingDelivery, count: int) -> None:
+        """Record that a hop has accepted `count` recipients of a stored delivery. They count until it leaves memory."""
+        if self._deliveries.get(waiting.key) is waiting:
+            self._unrecorded[waiting] = count
+            self._unrecorded_count += count
+
+    @property
+    def awaits_commit(self) -> bool:
+        """Whether stored mail must wait until earlier outcomes have been recorded."""
+        return self._unrecorded_count >= UNRECORDED_MAX
 
     def charge_to_line(self, waiting: WaitingDelivery, line: int) -> None:
         """Count a delivery's place in memory against its line, the group of mail that waits for the same hops.

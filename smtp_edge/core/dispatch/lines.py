@@ -61,7 +61,8 @@ class Line:
 
     They are sorted by rounds, in each of which every sender has one delivery, so that a new sender's mail is sent after
     at most one message of each other sender (self-clocked fair queueing, Golestani, 1994). Within a round, senders
-    without a backlog come first, as sparse flows do in FQ-CoDel (RFC 8290).
+    without a backlog come first, as sparse flows do in FQ-CoDel (RFC 8290). Where a rate counts recipients, a
+    transaction takes a round for each of them.
     """
 
     need: Need
@@ -83,9 +84,9 @@ class Line:
         sender = find_sender(new.claim.delivery.lane)
         if len(self._last_rounds) > 2 * len(deliveries):  # most of the senders have left
             self.recount()
-        current_round = max(self.round, deliveries[0].round - 1) if deliveries else self.round
+        current_round = max(self.round, deliveries[0].round - deliveries[0].turns) if deliveries else self.round
         last_round = self._last_rounds.get(sender, 0)
-        new.round = max(current_round, last_round) + 1
+        new.round = max(current_round, last_round) + new.turns
         new.follows_own_mail = last_round > current_round
         self._last_rounds[sender] = new.round
         if not deliveries or _PLACE(deliveries[-1]) <= _PLACE(new):
@@ -104,7 +105,7 @@ class Line:
             self.deliveries.remove(waiting)
             return
         self.deliveries.pop()
-        self._last_rounds[find_sender(waiting.claim.delivery.lane)] = waiting.round - 1
+        self._last_rounds[find_sender(waiting.claim.delivery.lane)] = waiting.round - waiting.turns
 
     def recount(self) -> None:
         """Find each sender's last round again, after deliveries have left out of turn."""

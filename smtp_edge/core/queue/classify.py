@@ -21,6 +21,8 @@ UNROUTABLE = "unroutable:"
 """The prefix of the class id for recipients without a route. Their domain follows."""
 ROUTES_FILE = "routes.digest"
 """The file in a worker's data folder that records the routes by which the stored mail was classified."""
+SPLITS_MAX = 4
+"""Most digests in a transfer token. A further one replaces the last, because peers refuse long tokens."""
 Groups = dict[str, tuple[DestinationClass | None, tuple[Recipient, ...]]]
 """For each class id, the class and its recipients. The class is None if there is no route."""
 
@@ -156,4 +158,6 @@ def split_token(token: str, recipients: Sequence[Recipient]) -> str:
     differently never give two different parts one token.
     """
     digest = hashlib.sha256("\0".join(sorted(recipient.address for recipient in recipients)).encode())
+    if token.rpartition("/")[2].count(".") >= SPLITS_MAX:
+        token = token.rpartition(".")[0]
     return f"{token}.{digest.hexdigest()[:12]}"

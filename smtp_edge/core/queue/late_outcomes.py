@@ -19,7 +19,7 @@ from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistor
 FATE = re.compile(r"delivery \d+ to (?P<addresses>.*?)(?P<more> and \d+ more)?: (?P<reply>.*)")
 """Matches the history line for some of a delivery's recipients, which `settle.settlement` writes."""
 PART = "part"
-"""The event of a history line with the reply to a further transaction of an attempt, which has an id of its own."""
+"""The event under which releases before 0.8.0 have recorded the reply to a further transaction of an attempt."""
 TAKEN = "taken"
 """The event of a history line that names recipients whom a hop accepted while it left others of their delivery.
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from router.decision import CANCELLED, AttemptOutcome, OutcomeKind
 from router.engine import RoutingEngine
+from router.limits.limit import Demand
 from router.links.measured_link import MeasuredLink
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.originator import build_data
@@ -67,7 +68,7 @@ class Post:
         limiter = link.limiter
         began = now()
         turn_at = limiter.next_at if limiter is not None else 0.0
-        if limiter is not None and (turn_at > began + TURN_WAIT_MAX_S or not limiter.admits(1, began)):
+        if limiter is not None and (turn_at > began + TURN_WAIT_MAX_S or not limiter.admits(Demand(), began)):
             return AttemptResult(CANCELLED, reason=limiter.explain(began))
         self._engine.begin(link.hop, CANARY_ID, began, job.data.size_bytes)
         result = AttemptResult(CANCELLED, reason="all its connections were busy")

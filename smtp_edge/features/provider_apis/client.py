@@ -64,10 +64,9 @@ OTHER_RECIPIENTS = Reply(
 
 @dataclass(frozen=True, slots=True)
 class RequestPlan:
-    """A message with the recipients of each of its requests."""
+    """A message that an API can take."""
 
     message: Message
-    batches: Sequence[list[str]]
     visible: frozenset[str] | None
     """The argument for `Message.address_to`."""
 
@@ -119,9 +118,10 @@ class ApiClient(Transport):
         return replace(result, remote=f"{target.host}:{target.port}", tls="" if target.tls == "none" else "verified")
 
     async def _send_message(self, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
-        """Make a request for each batch of recipients, until one fails for a reason other than its recipients.
+        """Make the request for the recipients of a job.
 
-        If a single recipient may have spoilt a batch, each is tried alone.
+        If a single recipient may have spoilt it, halves of them are tried until a request ends in another way. The
+        remaining recipients are left to the next attempt.
         """
         count = len(job.envelope.recipients)
         plan = await plan_requests(target, job)
@@ -129,7 +129,7 @@ class ApiClient(Transport):
             return results.build_unable(plan, count)
         message = plan.message
         visible = plan.visible
-        batches = deque(plan.batches)
+        batches = deque([[recipient.address for recipient in job.envelope.recipients]])
         from_header = APIS[target.settings.protocol].recipients_from_header
         done: list[AttemptResult] = []
         while batches:
@@ -138,12 +138,13 @@ class ApiClient(Transport):
             result = await self._send_mail(target, job, Mail(job.envelope.sender, batch, content))
             if len(batch) > 1 and results.may_blame_recipient(result):
                 if not visible:  # the header allows a request for each recipient
-                    batches.extendleft([address] for address in reversed(batch))
+                    middle = len(batch) // 2
+                    batches.extendleft([batch[middle:], batch[:middle]])
                     continue
                 if result.reading is not None and result.reading.about is About.RECIPIENT:
                     return results.build_unable(Reply(554, result.reason, "5.1.3"), count)  # the others may be good
             done.append(result)
-            if result.kind is not ACCEPTED and not results.may_blame_recipient(result):
+            if not results.may_blame_recipient(result):
                 break
         return results.combine(done, count, HIDDEN if from_header and visible is None else "")
 
@@ -217,21 +218,19 @@ class ApiClient(Transport):
 
 
 async def plan_requests(target: DeliveryTarget, job: DeliveryJob) -> RequestPlan | Reply:
-    """Divide a message's recipients among requests, or return why the header rule forbids it. Raises MailDataLost."""
+    """Prepare a message for its request, or return why the header rule forbids it. Raises MailDataLost."""
     host = target.settings
     addresses = [recipient.address for recipient in job.envelope.recipients]
-    size = target.recipients_max or len(addresses)
-    batches = [addresses[start : start + size] for start in range(0, len(addresses), size)]
     message = await _compute(job, partial(Message.split, await read_content(job)))
     if not APIS[host.protocol].recipients_from_header:
-        return RequestPlan(message, batches, None)
+        return RequestPlan(message, None)
     if not await _compute(job, message.is_well_formed):
         return ODD_HEADER
     visible = await _compute(job, message.find_visible)
-    if visible is not None and all(visible.issubset(map(str.lower, batch)) for batch in batches):
-        return RequestPlan(message, batches, visible)
+    if visible is not None and visible.issubset(map(str.lower, addresses)):
+        return RequestPlan(message, visible)
     may_hide = host.other_recipients == "hide" and job.no_able_exit
-    return RequestPlan(message, batches, None) if may_hide else OTHER_RECIPIENTS
+    return RequestPlan(message, None) if may_hide else OTHER_RECIPIENTS
 
 
 def refuse_job(job: DeliveryJob, obstacle: Reply) -> AttemptResult:

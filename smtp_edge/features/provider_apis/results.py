@@ -175,13 +175,6 @@ def _read_refusal(reply: Reply, refusal: Refusal, wait_s: float, reader: ReplyRe
     return replace(reading, names_form=refusal.names_form, is_objection=refusal.names_form and not of_stranger)
 
 
-def _build_acceptance(accepted: Sequence[AttemptResult], remark: str) -> Reply:
-    """Build one reply that names the provider's ids for all these accepted requests."""
-    ids = " ".join(filter(None, (str(result.reply).partition(QUEUED_AS)[2] for result in accepted)))
-    text = (QUEUED_AS + ids)[:TEXT_MAX] if ids else "Ok"
-    return Reply(250, f"{text} {remark}".rstrip(), "2.0.0")
-
-
 def may_blame_recipient(result: AttemptResult) -> bool:
     """Return True if a request may have been refused because of a single one of its recipients."""
     reading = result.reading
@@ -191,28 +184,25 @@ def may_blame_recipient(result: AttemptResult) -> bool:
 def combine(results: Sequence[AttemptResult], count: int, remark: str) -> AttemptResult:
     """Combine the results of requests for consecutive parts of `count` recipients. `remark` is added to a success.
 
-    Only the last result may be a failure that concerns more than its own recipients. The recipients that come after it
-    get no reply, and so are tried again later.
+    All results but the last are refusals of single recipients. The recipients after the last are left out.
     """
     last = results[-1]
-    accepted = [result for result in results if result.kind is ACCEPTED]
-    if not accepted and not may_blame_recipient(last):  # this result holds for all recipients
+    if last.kind is ACCEPTED:
+        assert last.reply is not None
+        last = replace(last, reply=Reply(250, f"{last.reply.text[:TEXT_MAX]} {remark}".rstrip(), "2.0.0"))
+    elif not may_blame_recipient(last):  # this result holds for all recipients
         return replace(last, replies=last.replies[:1] * count, readings=last.readings[:1] * count)
     replies: list[Reply | None] = []
     readings: list[Reading | None] = []
-    for result in results:
-        size = 0 if result.unable else len(result.replies)
-        replies += [_build_acceptance([result], remark) if result.kind is ACCEPTED else result.reply] * size
-        readings += [result.reading] * size
-    rest = count - len(replies)
+    for result in (*results[:-1], last):
+        replies += [result.reply] * len(result.replies)
+        readings += [result.reading] * len(result.replies)
+    left_out = tuple(range(len(replies), count))
     widest = find_widest(readings)
-    taken = bool(accepted) and last.kind is not OutcomeKind.IN_DOUBT
     return replace(
-        accepted[0] if taken else last,
-        reply=_build_acceptance(accepted, remark) if taken else last.reply,
-        reason=last.reason,
-        replies=(*replies, *[None] * rest),
+        last,
+        replies=(*replies, *[None] * len(left_out)),
         reading=widest,
-        readings=(*readings, *[None] * rest) if widest else (),
-        retry_after_s=last.retry_after_s,
+        readings=(*readings, *[None] * len(left_out)) if widest else (),
+        left_out=left_out,
     )

@@ -336,8 +336,9 @@ class RunningMesh(MeshDeclarations):
             self.ledger.canaries.setdefault(host, []).append(self.now)
             self._onward.forward(host, job, delay_s)
         elif not is_report(job.envelope):
-            self.ledger.delivered(name, host, self.now, delay_s)
-            if provider_id := self._late.bounce(host, [recipient.address for recipient in job.envelope.recipients]):
+            addresses = [recipient.address for recipient in job.envelope.recipients]
+            self.ledger.delivered(name, addresses, host, self.now, delay_s)
+            if provider_id := self._late.bounce(host, addresses):
                 self.ledger.bounced_later.append(self.now)
                 return provider_id
         elif reports_failure(job.data):

@@ -104,7 +104,9 @@ class ModelledHost(ModelledServer):
             since = now - (now % limit.period_s if limit.calendar else limit.period_s)
             while counted and counted[0] < since:
                 counted.popleft()
-            if now < self._locked_until or len(counted) + limit.cost(recipients) > limit.count:
+            # A transaction that is larger than a rate passes whenever some of the rate is left.
+            cost = limit.cost(recipients) if limit.is_quota or limit.cost(recipients) <= limit.count else 1
+            if now < self._locked_until or len(counted) + cost > limit.count:
                 self._locked_until = now + self.lockout_s
                 return TOO_FAST
         for limit, relay in counters:

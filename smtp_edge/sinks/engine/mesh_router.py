@@ -49,6 +49,7 @@ def build_query(
         urgent=delivery.priority == "high",
         overdue=delivery.overdue,
         age_s=delivery.age_s,
+        is_rest=delivery.is_rest,
         peers_only=delivery.hand_over,
         sender=delivery.sender,
         domains=list_domains(recipient.address for recipient in delivery.recipients) if with_domains else (),

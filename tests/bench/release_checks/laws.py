@@ -5,6 +5,8 @@
 It prints the set-up of each pair that breaks a law, with `+` before what the other set-up of the pair lacks. Then it
 prints the share of broken pairs for each law, and how often each exception has applied. It exits with 1 if a law is
 broken. The same seed and options always draw the same pair.
+
+The check `ordinary` plays single days without faults, with mail for up to 2,000 recipients.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import table
 from tests.bench.lab.runs import hush
 from tests.laws.excuses import EXCUSES
-from tests.laws.laws import BY_CHANCE, LAWS, Verdict, check
+from tests.laws.laws import BY_CHANCE, CHECKS, Verdict, check
 from tests.laws.setups import Trouble
 
 
@@ -41,16 +43,16 @@ def summarize(verdicts: dict[str, dict[int, Verdict]]) -> str:
 def main() -> int:
     troubles = {trouble.name.lower(): trouble for trouble in Trouble}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("laws", nargs="*", metavar="LAW", help=f"{', '.join(LAWS)}; by default all")
+    parser.add_argument("laws", nargs="*", metavar="LAW", help=f"{', '.join(CHECKS)}; by default all")
     parser.add_argument("--seeds", type=parse_seeds, default="2001-2100", help="one seed, or FIRST-LAST")
     faults = parser.add_mutually_exclusive_group()
     faults.add_argument("--only", action="append", choices=troubles, help="draw only faults of this kind")
     faults.add_argument("--calm", action="store_true", help="draw no faults, and no habits of providers")
     arguments = parser.parse_args()
-    if unknown := set(arguments.laws) - LAWS.keys():
-        parser.error(f"there is no law {unknown.pop()!r}; there are: {', '.join(LAWS)}")
+    if unknown := set(arguments.laws) - set(CHECKS):
+        parser.error(f"there is no law {unknown.pop()!r}; there are: {', '.join(CHECKS)}")
     drawn = [] if arguments.calm else [troubles[name] for name in arguments.only or troubles]
-    verdicts: dict[str, dict[int, Verdict]] = {law: {} for law in arguments.laws or LAWS}
+    verdicts: dict[str, dict[int, Verdict]] = {law: {} for law in arguments.laws or CHECKS}
     with ProcessPoolExecutor(initializer=hush) as pool:
         runs = {(law, seed): pool.submit(check, law, seed, drawn) for law in verdicts for seed in arguments.seeds}
         for (law, seed), run in runs.items():

@@ -2249,19 +2249,23 @@ class WhyRequest(_message.Message):
 
     QUEUE_ID_FIELD_NUMBER: _builtins.int
     DELIVERIES_MAX_FIELD_NUMBER: _builtins.int
+    RECIPIENT_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     """or origin"""
     deliveries_max: _builtins.int
     """unfinished ones are preferred; 0: all"""
+    recipient: _builtins.str
+    """if the message has this recipient, only its deliveries are explained"""
     def __init__(
         self,
         *,
         queue_id: _builtins.str = ...,
         deliveries_max: _builtins.int = ...,
+        recipient: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries_max", b"deliveries_max", "queue_id", b"queue_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries_max", b"deliveries_max", "queue_id", b"queue_id", "recipient", b"recipient"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

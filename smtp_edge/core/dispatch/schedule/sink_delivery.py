@@ -51,19 +51,16 @@ there is no other exit, each message gets its attempt.
 
 
 async def deliver(
-    chain: SinkChain, name: str, claim: Claim, recipients_max: int = 0, now: Callable[[], float] = time.monotonic
+    chain: SinkChain, name: str, claim: Claim, now: Callable[[], float] = time.monotonic
 ) -> AttemptResult:
-    """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost.
-
-    The sink is called with at most `recipients_max` recipients at a time; 0 means no limit.
-    """
+    """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost."""
     chain.acquire()
     try:
         binding = chain.find("deliver", name)
         if binding is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"{name}: {ABSENT}")
         with answering(claim.entry.generation):
-            return await _deliver(binding, claim, recipients_max, now)
+            return await _deliver(binding, claim, now)
     finally:
         chain.release()
 
@@ -103,31 +100,20 @@ def _readdress(binding: Binding, envelope: Envelope, seen: Sequence[Recipient], 
     return replace(envelope, sender=sender, recipients=recipients, smtputf8=envelope.smtputf8 or not is_ascii)
 
 
-async def _deliver(binding: Binding, claim: Claim, recipients_max: int, now: Callable[[], float]) -> AttemptResult:
-    """Call a sink for the recipients of a delivery, in batches, until it fails or defers a whole batch."""
+async def _deliver(binding: Binding, claim: Claim, now: Callable[[], float]) -> AttemptResult:
+    """Call a sink for those recipients of a delivery that its rule selects."""
     began = now()
     delivery = _describe(claim, await Content.load(claim.entry.data))
     recipients = _select(binding, delivery)
     answers: dict[Recipient, Answer] = dict.fromkeys(claim.delivery.recipients, LEFT_OUT)
-    step = recipients_max or len(recipients) or 1
-    for start in range(0, len(recipients), step):
-        batch = recipients[start : start + step]
-        envelope = narrowed(delivery.envelope, batch)
+    if recipients:
+        envelope = narrowed(delivery.envelope, recipients)
         seen = delivery if envelope is delivery.envelope else replace(delivery, envelope=envelope)
         try:
-            batch_answers = _spread(
-                binding, batch, await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence))
-            )
+            answer = await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence))
+            answers.update(_spread(binding, recipients, answer))
         except SinkFailure as failure:
-            if all(isinstance(answer, Reply) and answer.transient for answer in answers.values()):
-                return _failed(binding, claim.delivery.recipients, claim.delivery.wait.sink_failures, failure)
-            # Earlier calls have settled some recipients, who must not get the message again.
-            answers.update(dict.fromkeys(recipients[start:], Reply(451, str(failure), "4.3.0")))
-            break
-        answers.update(batch_answers)
-        if all(isinstance(answer, Reply) and _blames_sink(answer) for answer in batch_answers.values()):
-            answers.update(dict.fromkeys(recipients[start + step :], batch_answers[batch[-1]]))
-            break
+            return _failed(binding, claim.delivery.recipients, claim.delivery.wait.sink_failures, failure)
     return _sum_up(binding, [(recipient, answers[recipient]) for recipient in claim.delivery.recipients], now() - began)
 
 

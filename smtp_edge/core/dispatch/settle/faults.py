@@ -68,11 +68,11 @@ def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: date
     """
     hop = attempt.hop
     result = attempt.result
-    recipients = attempt.waiting.claim.delivery.recipients
+    recipients = attempt.part.delivery.recipients
     if result.kind is OutcomeKind.IN_DOUBT or (attempt.error is not None and hop.kind is PEER):
         settlement = replace(settlement, in_doubt_hop=hop.id)
     accepted = {index for index, reply in enumerate(result.replies) if reply is not None and reply.positive}
-    left = tuple(recipient for index, recipient in enumerate(recipients) if index not in accepted)
+    left = tuple(recipient for index, recipient in enumerate(recipients) if index not in accepted) + attempt.rest
     if left:
         return replace(settlement, hop=hop.id, recipients=left if accepted else None)
     reply = str(result.reply)

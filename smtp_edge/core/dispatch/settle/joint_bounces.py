@@ -1,116 +1,185 @@
-"""Gives the sender one bounce for the deliveries of a message that fail at about the same time.
+"""Gives the sender one bounce for the deliveries of a message that fail within a few minutes.
 
-`route` sinks divide a message by next hop, and each part would cause a bounce of its own. So the first part that fails
-waits for the others, and is then stored with a bounce for all of them. Another part leaves out its own bounce only
-after it has seen that one in the queue. A crash can therefore repeat an attempt or a bounce, but loses none.
+Limits and `route` sinks divide a message, and each delivery would cause a bounce of its own. While others are under
+way, an outcome is therefore stored with a *draft*: its bounce, deferred for some minutes. When the others have ended,
+one joint bounce replaces the drafts. After a crash, the drafts are sent as they are.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
 
+from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import build_dsn
 from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
-from smtp_edge.core.queue.entry import Claim, DeliveryState, NewEntry, RecipientAction, Settlement
+from smtp_edge.core.dispatch.expand.expansion import plan_replacement
+from smtp_edge.core.dispatch.originator import Originator
+from smtp_edge.core.queue.entry import (
+    Claim,
+    DeliveryState,
+    Key,
+    NewEntry,
+    QueueEntry,
+    RecipientAction,
+    RecipientResult,
+    Settlement,
+)
 from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.wait import Wait
 
-PAUSE_S = 0.5
-"""The first part that fails checks at this interval whether other parts are still under way."""
-PAUSES_MAX = 10
-"""Most such checks before the bounce is sent."""
-MESSAGES_MAX = 50
+GATHER = timedelta(minutes=3)
+"""The longest wait for further failures. With a higher value, the sender hears later of the first one."""
+OTHER_ROUTES = timedelta(seconds=5)
+"""The longest wait for the deliveries of other routes or domains, which may have trouble of their own."""
+DRAFT_MARGIN = timedelta(minutes=1)
+"""A draft that has not been replaced is sent this long after the wait has ended."""
+PAUSE_FIRST_S = 0.5
+"""The first pause between two checks for deliveries that are still under way. Each further one is twice as long."""
+PAUSE_MAX_S = 4.0
+MESSAGES_MAX = 200
 """Most messages whose bounces wait at once. The failures of further messages get a bounce each."""
-PARTS_MAX = 100
-"""Most parts in one bounce."""
+RESULTS_MAX = 1000
+"""A bounce waits for no further failures once it names this many recipients."""
+CHECKED_MAX = 4
+"""Most deliveries that one check reads."""
 UNDER_WAY = (DeliveryState.QUEUED, DeliveryState.CLAIMED)
+AWAITS_OTHERS = Wait(WaitReason.NO_HOP, "this bounce waits for the other recipients of its message")
 
 
 @dataclass(slots=True)
 class Failures:
-    """The failed deliveries of one message, and their joint bounce once it has been built."""
+    """The failures of one message for which no bounce has been sent yet."""
 
-    parts: list[tuple[Claim, Settlement]]
-    bounce: NewEntry | None = None
-    written: asyncio.Event = field(default_factory=asyncio.Event)
+    first: Claim
+    entry: QueueEntry
+    """The message that the bounce returns."""
+    until_at: datetime
+    queue_ids: set[str]
+    """The ids of the message before and after the expansion of its aliases."""
+    drafts: dict[Key, tuple[RecipientResult, ...]] = field(default_factory=dict)
+    writes: list[asyncio.Event] = field(default_factory=list)
+    """For each draft, an event that is set when its write has ended."""
 
 
 class JointBounces:
-    """Collects the failures of each message."""
+    """Collects the failures of each message. `store` commits an update of the queue, and insists on it."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, store: Callable[[Settlement], Awaitable[None]]) -> None:
         self._context = context
+        self._store = store
         self._open: dict[tuple[str, str], Failures] = {}
         """The failures by the message's sender, and its queue id before aliases were expanded."""
 
     async def write(self, claim: Claim, settlement: Settlement, write: Callable[[Settlement], Awaitable[None]]) -> None:
-        """Store a delivery's outcome (`settlement`) through `write`, merging the bounces of one message's parts.
+        """Store a delivery's outcome through `write`, with a draft in place of its bounce if others may fail too."""
+        has_failed = any(result.action is RecipientAction.FAILED for result in settlement.told)
+        failures = await self._open_failures(claim) if has_failed else None
+        if failures is None:
+            await write(settlement)
+            return
+        draft = _build_draft(settlement.reports[0], failures.until_at + DRAFT_MARGIN)
+        failures.drafts[draft.entry.queue_id, 0] = settlement.told
+        failures.queue_ids.add(claim.entry.queue_id)
+        if claim.entry.client.startswith(EXPANSION):  # its bounce conceals the targets of aliases
+            failures.entry = claim.entry
+        written = asyncio.Event()
+        failures.writes.append(written)
+        try:
+            await write(replace(settlement, reports=(draft,)))
+        finally:
+            written.set()
 
-        The first part that fails waits for the others, and is stored with one bounce for all. A later part drops its
-        own bounce only when it has seen that one in the store, so that a crash loses none.
-        """
+    async def _open_failures(self, claim: Claim) -> Failures | None:
+        """Return the failures that a delivery's failure joins, or None if it bounces by itself."""
         entry = claim.entry
-        context = self._context
         first_id = entry.client.removeprefix(f"{EXPANSION} ") if entry.client.startswith(EXPANSION) else entry.queue_id
         key = entry.envelope.sender, first_id
         recipients_count = len(entry.envelope.recipients) + entry.other_recipients
         is_part = first_id != entry.queue_id or len(claim.delivery.recipients) < recipients_count
-        has_failed = any(result.action is RecipientAction.FAILED for result in settlement.told)
-        # Bounces are merged only if there are routing plugins, which split messages by recipient.
-        may_join = is_part and has_failed and context.configuration.sinks.mesh is None
-        if may_join and (failures := self._open.get(key)) and len(failures.parts) < PARTS_MAX:
-            failures.parts.append((claim, settlement))
-            await failures.written.wait()
-            with contextlib.suppress(StoreError):
-                if failures.bounce is not None and await context.store.history(failures.bounce.entry.queue_id):
-                    settlement = replace(_refer_to(settlement, failures.bounce), reports=())
-        elif may_join and key not in self._open and len(self._open) < MESSAGES_MAX:
-            failures = self._open[key] = Failures([(claim, settlement)])
-            try:
-                await self._wait_for_others(key, failures)
-                await write(self._combine(failures))
-            finally:
-                failures.written.set()
-            return
-        await write(settlement)
+        if is_part and key not in self._open and len(self._open) < MESSAGES_MAX:
+            failures = Failures(claim, entry, self._context.clock() + GATHER, {first_id, entry.queue_id})
+            if await self._may_fail_soon(failures) and key not in self._open:
+                self._open[key] = failures
+                self._context.tasks.spawn(self._gather(key, failures))
+        return self._open.get(key)
 
-    async def _wait_for_others(self, key: tuple[str, str], failures: Failures) -> None:
-        """Wait a few seconds at most for a message's other deliveries to end, so that one bounce covers them all."""
+    async def _may_fail_soon(self, failures: Failures) -> bool:
+        """Return True if another delivery of the message may end before the wait does.
+
+        Deferred deliveries count only if the first failure had been deferred too, as when the message expires.
+        """
+        first = failures.first
+        states = (*UNDER_WAY, DeliveryState.DEFERRED) if first.delivery.wait.reason else UNDER_WAY
+        awaits_other_routes = self._context.clock() < failures.until_at - GATHER + OTHER_ROUTES
+        class_ids = () if awaits_other_routes else (first.delivery.class_id,)
+        selection = Selection(queue_ids=tuple(sorted(failures.queue_ids)), class_ids=class_ids, states=states)
         try:
-            for _ in range(PAUSES_MAX):
-                await self._context.tasks.pause(PAUSE_S)
-                queue_ids = {key[1], *(claim.entry.queue_id for claim, _ in failures.parts)}
-                under_way = Selection(queue_ids=tuple(queue_ids), states=UNDER_WAY)
-                count_max = len(failures.parts) + 1
-                unfinished = {claim.key for claim in (await self._context.store.find(under_way, count_max)).found}
-                if len(unfinished) == count_max:
-                    continue
-                if unfinished <= {(settlement.queue_id, settlement.copy) for _, settlement in failures.parts}:
-                    return
-        except StoreError:  # the write that follows is repeated until the store works
-            return
+            found = (await self._context.store.find(selection, CHECKED_MAX)).found
+        except StoreError:
+            return False
+        # With VERP, each delivery has a sender of its own.
+        return any(
+            other.key != first.key and other.entry.envelope.sender == first.entry.envelope.sender for other in found
+        )
+
+    async def _gather(self, key: tuple[str, str], failures: Failures) -> None:
+        """Wait for further failures of a message, and then replace their drafts."""
+        pause_s = PAUSE_FIRST_S
+        try:
+            while True:
+                await self._context.tasks.pause(pause_s)
+                pause_s = min(2 * pause_s, PAUSE_MAX_S)
+                if self._is_due(failures) or not await self._may_fail_soon(failures):
+                    break
         finally:
             del self._open[key]
+        for written in failures.writes:
+            await written.wait()
+        with contextlib.suppress(StoreError):  # the drafts are then sent when they are due
+            await self._replace_drafts(failures)
 
-    def _combine(self, failures: Failures) -> Settlement:
-        """Build one bounce for all failed deliveries of a message, and return the first one's queue update with it."""
-        entries = [claim.entry for claim, _ in failures.parts]
-        first = failures.parts[0][1]
-        entry = max(entries, key=lambda it: it.client.startswith(EXPANSION))  # its bounce conceals aliases' targets
-        results = [result for _, settlement in failures.parts for result in settlement.told]
-        reporter = self._context.configuration.reporting.reporter
-        failures.bounce = build_dsn(reporter, entry, results, at=self._context.clock())
-        assert failures.bounce is not None  # each part had a report of its own
-        return _refer_to(first, failures.bounce)
+    def _is_due(self, failures: Failures) -> bool:
+        is_full = sum(map(len, failures.drafts.values())) >= RESULTS_MAX
+        return is_full or self._context.tasks.stopping or self._context.clock() >= failures.until_at
+
+    async def _replace_drafts(self, failures: Failures) -> None:
+        """Store one bounce in place of the drafts that are still deferred. Raises StoreError.
+
+        The first draft is replaced in one commit. The others end only when the joint bounce is seen in the queue,
+        because the claim on the first may have become void.
+        """
+        context = self._context
+        drafts = await context.store.claim_these(list(failures.drafts), context.clock())
+        if not drafts:
+            return
+        endings = [Settlement(*draft.key, draft.token, DeliveryState.QUEUED) for draft in drafts]
+        try:
+            joint = await self._build_joint(failures, drafts)
+            first, *others = [plan_replacement(draft, [joint], "by one bounce", context.clock()) for draft in drafts]
+            await self._store(first)
+            if await context.store.history(joint.entry.queue_id):
+                endings = [replace(other, reports=()) for other in others]
+        except Exception:
+            await asyncio.gather(*map(self._store, endings))
+            raise
+        await asyncio.gather(*map(self._store, endings))
+
+    async def _build_joint(self, failures: Failures, drafts: Sequence[Claim]) -> NewEntry:
+        context = self._context
+        results = [result for draft in drafts for result in failures.drafts[draft.key]]
+        bounce = build_dsn(context.configuration.reporting.reporter, failures.entry, results, at=context.clock())
+        assert bounce is not None  # each failure had a bounce of its own
+        (finished,) = await Originator(context).finish([bounce])
+        return finished
 
 
-def _refer_to(settlement: Settlement, bounce: NewEntry) -> Settlement:
-    """Return a delivery's queue update with `bounce` in place of its own bounce, also in its history lines."""
-    old = settlement.reports[0].entry.queue_id
-    new = bounce.entry.queue_id
-    notes = tuple(replace(note, detail=note.detail.replace(old, new)) for note in settlement.notes)
-    return replace(settlement, reports=(bounce,), notes=notes)
+def _build_draft(bounce: NewEntry, due_at: datetime) -> NewEntry:
+    """Return a bounce that is deferred until `due_at`, and passes the sinks for own mail only then."""
+    deferred = bounce.deliveries[0].but(state=DeliveryState.DEFERRED, next_attempt_at=due_at, wait=AWAITS_OTHERS)
+    return NewEntry(bounce.entry.but(is_unedited=True), (deferred,))

@@ -1,7 +1,7 @@
 """Reads the LIMITS extension of a next hop (RFC 9422), and splits a message's recipients to fit it.
 
     MAILMAX          transactions in one session: then a new connection
-    RCPTMAX          recipients in one transaction: the rest follows in another one, at once
+    RCPTMAX          recipients in one transaction: the rest follows in another one
     RCPTDOMAINMAX    different domains of recipients in one session: the rest follows in another session
 
 Malformed limits (section 3.7 of the RFC) and unknown limits are ignored.

@@ -12,7 +12,6 @@ next MX host of the domain is tried, and a peer is considered full.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import msgspec
 
@@ -22,14 +21,15 @@ from smtp_edge.base.smtp.peer_extension import parse_credit
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.reply_stream import Withheld
-from smtp_edge.core.send.readings import find_widest
 from smtp_edge.core.send.silence import Departure
 from smtp_edge.core.send.transaction.parameters import NO_UTF8, find_unfit
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
 
-TOO_MANY_RECIPIENTS = {(452, "4.5.3"), (452, ""), (552, "5.5.3"), (552, "")}
-"""The replies to RCPT that mean "too many recipients", as pairs of code and enhanced status.
+TOO_MANY_STATUSES = ("4.5.3", "5.5.3")
+"""The enhanced status codes that mean "too many recipients" in a reply to RCPT (RFC 3463 section 3.6)."""
+TOO_MANY_CODES = (452, 552)
+"""The reply codes that mean the same without a status.
 
 Such recipients are sent in another transaction. 552 comes from RFC 821 and counts as temporary (RFC 5321 section
 4.5.3.1.10). Without a status it may also mean a full mailbox; that recipient is then simply refused again.
@@ -132,7 +132,7 @@ def build_result(
         used_count=0 if accepted else connection.used_count,
         credit=parse_credit(reply.text) if progress.final and job.transfer is not None else None,
         left_out=left_out,
-        recipients_max=find_recipients_max(progress.replies) if left_out else 0,
+        recipients_max=(find_recipients_max(progress.replies) or connection.limits.rcpt_max) if left_out else 0,
         takes_reports="dsn" in connection.extensions and not lmtp,
         delivered=lmtp,
         stage=STAGES.get(progress.stage, Stage.DOT),
@@ -153,8 +153,11 @@ def build_broken(
     elif isinstance(error, Withheld):
         kind = OutcomeKind.CANCELLED
     replies: tuple[Reply | None, ...] = ()
+    left_out: tuple[int, ...] = ()
     if progress.finals:
-        replies, _ = _spread(job, progress, _final_answers(progress))
+        replies, left_out = _spread(job, progress, _final_answers(progress))
+    elif progress.dot_sent:  # those who were left out are not in doubt
+        _, left_out = _spread(job, progress, ())
     return AttemptResult(
         kind,
         replies,
@@ -162,36 +165,9 @@ def build_broken(
         remote=connection.remote,
         tls=connection.tls,
         new_connection=not connection.used_count,
+        left_out=left_out,
         delivered=connection.target.protocol == "lmtp",
         silence=silence,
-    )
-
-
-def merge(first: AttemptResult, second: AttemptResult, indexes: Sequence[int]) -> AttemptResult:
-    """Combine the results of two transactions. `indexes` are the recipients that the second one was for."""
-    replies = list(first.replies)
-    readings = list(first.readings or (None,) * len(first.replies))
-    nothing = (None,) * len(indexes)
-    for index, reply, reading in zip(indexes, second.replies or nothing, second.readings or nothing, strict=True):
-        replies[index] = reply
-        readings[index] = reading
-    widest = find_widest((second.reading, *readings))
-    accepted = OutcomeKind.ACCEPTED in (first.kind, second.kind) and second.kind is not OutcomeKind.IN_DOUBT
-    return replace(
-        second,
-        kind=OutcomeKind.ACCEPTED if accepted else second.kind,
-        replies=tuple(replies),
-        reply=second.reply if second.reply is not None or not accepted else first.reply,
-        latency_s=first.latency_s or second.latency_s,
-        new_connection=first.new_connection or second.new_connection,
-        credit=second.credit or first.credit,
-        left_out=tuple(indexes[index] for index in second.left_out),
-        recipients_max=first.recipients_max,
-        takes_reports=first.takes_reports and second.takes_reports,
-        unable=False,
-        stage=second.stage or first.stage,
-        reading=widest,
-        readings=tuple(readings) if widest else (),
     )
 
 
@@ -210,7 +186,11 @@ def find_closing(replies: Sequence[Reply]) -> Reply | None:
 
 
 def choose_worst(replies: Sequence[Reply]) -> Reply:
-    """Choose the reply that represents several refusals: a 421, else a transient one, else the last one."""
+    """Choose the reply that represents several refusals: a 421, else a transient one, else the last one.
+
+    "Too many recipients" is chosen only if there is no other reply.
+    """
+    replies = [reply for reply in replies if not _is_too_many(reply)] or replies
     return find_closing(replies) or next((reply for reply in replies if reply.transient), replies[-1])
 
 
@@ -245,8 +225,7 @@ def _spread(
     """Return each recipient's reply in envelope order, and the indexes of the recipients that need another transaction.
 
     A recipient needs one if it did not fit within the remote's announced limits. So does one that was refused as "too
-    many" (RFC 5321 section 4.5.3.1.10), provided that others were accepted; otherwise a second try would change
-    nothing.
+    many" (RFC 5321 section 4.5.3.1.10), unless all were; then a second try would change nothing.
     """
     count = len(job.envelope.recipients)
     are_all_accepted = all(answer and answer.positive for answer in answers)
@@ -257,8 +236,10 @@ def _spread(
     for index, answer in zip(chosen, answers, strict=False):
         spread[index] = answer
     left = set(range(count)).difference(chosen)
-    if any(answer is not None and answer.positive for answer in answers):
-        left |= {index for index, answer in enumerate(spread) if answer is not None and _is_too_many(answer)}
+    if progress.refusal is None and not all(map(_is_too_many, progress.replies)):
+        left |= {index for index, reply in zip(chosen, progress.replies, strict=False) if _is_too_many(reply)}
+    for index in left:
+        spread[index] = None
     return tuple(spread), tuple(sorted(left))
 
 
@@ -272,7 +253,9 @@ def find_recipients_max(replies: Sequence[Reply]) -> int:
 
 
 def _is_too_many(reply: Reply) -> bool:
-    return (reply.code, reply.status) in TOO_MANY_RECIPIENTS
+    if reply.status:
+        return reply.status in TOO_MANY_STATUSES and reply.code != 421
+    return reply.code in TOO_MANY_CODES
 
 
 def judge_refusal(hop: HopKind, reply: Reply, stage: str) -> OutcomeKind:

@@ -8,6 +8,7 @@ import pytest
 
 from gossip.linkstate import LimitUse, RevealedLimits, Snapshot
 from router.decision import AttemptOutcome, HopState, OutcomeKind, RouteQuery
+from router.limits.limit import Demand
 from router.policy import RouteRule
 from router.reading import About, Reading, Stage
 from router.waiting import NoHop, Obstacle
@@ -39,11 +40,11 @@ def test_a_full_host_is_left_for_the_backup_until_it_has_room() -> None:
     assert pick_hop(engine, RouteQuery(CLASS), now=3661.0) == A
 
 
-def test_a_message_waits_if_its_recipients_do_not_fit() -> None:
+def test_a_message_waits_if_no_part_of_it_fits() -> None:
     engine = build(limited("10 recipients/day"))
-    engine.begin(A, CLASS, now=1.0, recipients=7)
+    engine.begin(A, CLASS, now=1.0, recipients=9)
     assert engine.pick(RouteQuery(CLASS, recipients=4), now=1.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
-    assert pick_hop(engine, RouteQuery(CLASS, recipients=3), now=1.0) == A
+    assert pick_hop(engine, RouteQuery(CLASS, recipients=1), now=1.0) == A
 
 
 def test_urgent_mail_passes_when_only_the_reserve_is_left() -> None:
@@ -75,10 +76,11 @@ def test_a_relay_that_falls_silent_gets_its_equal_part_back() -> None:
 def test_a_forgotten_relay_gives_up_its_part_of_a_quota() -> None:
     engine = build(limited("10 recipients/day"))
     receive_uses(engine, uses=[], now=0.0)
-    assert engine.pick(RouteQuery(CLASS, recipients=8), now=5.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
+    assert engine.limits.count_recipients(A, Demand(8)) == 4
     engine.limits.set_forgotten({record(2).node_id})
     engine.on_timer(now=5.0)
     assert pick_hop(engine, RouteQuery(CLASS, recipients=8), now=5.0) == A
+    assert engine.limits.count_recipients(A, Demand(8)) == 8
 
 
 def test_a_reload_keeps_the_counts_of_quotas_and_drops_what_was_learned() -> None:
@@ -191,7 +193,7 @@ def test_a_deferred_attempt_of_another_relay_does_not_make_all_mail_due() -> Non
 
 def test_a_message_whose_recipients_did_not_fit_is_due_when_there_is_room() -> None:
     engine = build(limited("10 recipients/hour"))
-    send_to(engine, recipients=7, now=1.0)
+    send_to(engine, recipients=9, now=1.0)
     assert engine.pick(RouteQuery(CLASS, recipients=7), now=2.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
     assert [engine.on_timer(now).recovered for now in (3.0, 3599.0, 3661.0, 3662.0)] == [(), (), (A,), ()]
 
@@ -205,7 +207,7 @@ def test_urgent_mail_is_due_when_only_the_reserve_has_room_again() -> None:
     assert [engine.on_timer(now).recovered for now in (1802.0, 3661.0)] == [(), (A,)]
 
 
-@pytest.mark.parametrize("sent", [7, 10])
+@pytest.mark.parametrize("sent", [9, 10])
 @pytest.mark.parametrize("limits", [(), ("20 recipients/day",)])
 def test_a_reload_that_removes_or_raises_a_quota_makes_its_mail_due(sent: int, limits: tuple[str, ...]) -> None:
     rules = [RouteRule(CLASS, ("*",), ("a",))]

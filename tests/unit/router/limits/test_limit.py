@@ -66,6 +66,6 @@ def test_a_calendar_month_ends_on_its_real_last_day() -> None:
     assert limit.slot(march - 1) not in limit.counted_slots(march)
 
 
-def test_each_transaction_of_a_message_with_many_recipients_counts() -> None:
-    assert [Limit(count=9, period_s=1).cost(count, recipients_max=50) for count in (1, 50, 51, 120)] == [1, 1, 2, 3]
-    assert Limit(count=9, period_s=1, recipients=True).cost(recipients=120, recipients_max=50) == 120
+def test_a_transaction_counts_once_or_with_its_recipients() -> None:
+    assert Limit(count=9, period_s=1).cost(recipients=120) == 1
+    assert Limit(count=9, period_s=1, recipients=True).cost(recipients=120) == 120

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from gossip.linkstate import LimitUse
-from router.limits.limit import parse_limit
+from router.limits.limit import Demand, parse_limit
 from router.limits.limiter import Ending, Limiter
 from router.limits.pace import Pace, divide
 
@@ -169,15 +169,15 @@ def test_a_passing_fault_leaves_no_limit(fault_s: int, late_s: int, refusal: End
 def test_a_long_pause_closes_the_host_except_for_tests() -> None:
     relays = Relays(lambda _: False, step_s=0.5).run(seconds=80)
     limiter = relays.limiters["a"]
-    assert not limiter.lacks_quota(recipients=1, now=relays.now)
+    assert not limiter.lacks_quota(Demand(), now=relays.now)
     relays.run(seconds=40)
-    assert limiter.lacks_quota(recipients=1, now=limiter.next_at - 0.1)
-    assert not limiter.lacks_quota(recipients=1, now=limiter.next_at)
+    assert limiter.lacks_quota(Demand(), now=limiter.next_at - 0.1)
+    assert not limiter.lacks_quota(Demand(), now=limiter.next_at)
 
 
 def test_a_named_long_period_closes_the_host_at_once() -> None:
     limiter = Relays(lambda _: False).run(seconds=0.1, refusal=Ending.QUOTA).limiters["a"]
-    assert limiter.lacks_quota(recipients=1, now=5.0)
+    assert limiter.lacks_quota(Demand(), now=5.0)
     limiter.forget()
     assert limiter.free_slots(now=5.0) > 0
 

@@ -17,6 +17,7 @@ from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.age_histogram import ShapeBy
+from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.queue.entry import (
     Claim,
     ClassBacklog,
@@ -656,6 +657,18 @@ class StoreContract:
         assert await store.regroup([build_regrouping(claim, "new")]) == 1
         await store.settle([build_end(claim)])  # too late
         assert store.backlog_counts() == {"new": 1}
+
+    @pytest.mark.parametrize("is_current", [True, False])
+    async def test_the_outcome_of_a_part_never_ends_the_rest(self, store: DatabaseStore, is_current: bool) -> None:
+        (claim,) = (await store.put(build_new("old"))).claims
+        rest = (Recipient("rest@example.org"),)
+        division = plan_split(claim, [claim.delivery.recipients, rest])
+        for _ in range(2):  # as after a commit whose result was lost
+            await store.divide(division if is_current else replace(division, token=claim.token + 5))
+        await store.settle([build_end(replace(claim, token=claim.token + 1))])
+        (waiting,) = await store.list()
+        assert waiting.delivery.recipients == (rest if is_current else claim.delivery.recipients)
+        assert store.backlog_counts() == {"old": 1}
 
     async def test_a_reply_is_recorded_whatever_characters_it_has(self, store: DatabaseStore) -> None:
         (claim,) = (await store.put(build_new())).claims

@@ -186,43 +186,24 @@ async def test_new_keys_are_used_once_the_file_is_whole(tmp_path: Path, provider
 async def test_a_bad_recipient_does_not_take_the_others_with_it(tmp_path: Path, provider: Provider) -> None:
     provider.decide = lambda call: aws(400, "BadRequestException") if BOB in call.recipients else None
     async with open_exit(tmp_path, provider.configure("ses", tmp_path)) as api:
-        result = await api.send(MAIL, ANN, BOB, CAT)
-    assert [reply.code for reply in result.replies] == [250, 554, 250]
-    assert [it.text for it in result.replies[::2]] == ["Ok: queued as provider-id-1", "Ok: queued as provider-id-2"]
-    assert str(result.reply) == "250 2.0.0 Ok: queued as provider-id-1 provider-id-2"
+        first = await api.send(MAIL, ANN, BOB, CAT)
+        second = await api.send(MAIL, BOB, CAT)
+    assert (str(first.replies[0]), first.left_out) == ("250 2.0.0 Ok: queued as provider-id-1", (1, 2))
+    assert ([reply.code for reply in second.replies], second.left_out) == ([554, 250], ())
 
 
-async def test_a_new_mailgun_domain_gets_a_request_for_each_recipient(tmp_path: Path, provider: Provider) -> None:
+async def test_a_new_mailgun_domain_gets_smaller_requests(tmp_path: Path, provider: Provider) -> None:
     refusal = Fault(403, {"message": "Domain a.org is not allowed to send large batches yet"})
     provider.decide = lambda call: refusal if len(call.recipients) > 2 else None
     async with open_exit(tmp_path, provider.configure("mailgun", tmp_path)) as api:
         result = await api.send(MAIL, ANN, BOB, CAT)
-    assert (result.kind, [call.recipients for call in provider.sent]) == (OutcomeKind.ACCEPTED, [[ANN], [BOB], [CAT]])
-
-
-@pytest.mark.parametrize(
-    ("fault", "kind", "codes"),
-    [
-        (Fault(429, "", {"Retry-After": "9"}), OutcomeKind.ACCEPTED, [250, 454, None]),
-        (Fault(413), OutcomeKind.ACCEPTED, [250, None, None]),
-        (Fault(0), OutcomeKind.IN_DOUBT, [250, None, None]),
-    ],
-)
-async def test_a_failure_of_a_later_request_keeps_what_was_accepted(
-    tmp_path: Path, provider: Provider, fault: Fault, kind: OutcomeKind, codes: list[int | None]
-) -> None:
-    provider.decide = lambda call: fault if BOB in call.recipients else None
-    async with open_exit(tmp_path, provider.configure("mailgun", tmp_path, "recipients_max = 1")) as api:
-        result = await api.send(MAIL, ANN, BOB, CAT)
-    assert (result.kind, [reply and reply.code for reply in result.replies]) == (kind, codes)
-    assert result.retry_after_s == (9 if fault.status == 429 else 0)
+    assert (result.left_out, [call.recipients for call in provider.sent]) == ((1, 2), [[ANN]])
 
 
 @pytest.mark.parametrize(
     ("content", "to", "envelope"),
     [
         (MAIL, [BOB], {}),
-        (MAIL, [ANN, BOB, CAT], {}),  # the second request would reach Ann again
         (b"no field\r\n" + MAIL, [ANN], {}),
         (MAIL, [ANN, '"a,b"@example.net'], {}),
         (MAIL, [ANN], {"requiretls": True}),

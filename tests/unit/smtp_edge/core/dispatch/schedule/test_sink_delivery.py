@@ -325,24 +325,12 @@ async def test_a_sink_that_a_reload_took_away_holds_the_mail(tmp_path: Path) -> 
         assert (await state_of(bench))[0] in (DeliveryState.CLAIMED, DeliveryState.QUEUED, DeliveryState.DEFERRED)
 
 
-async def deliver_in_pairs(box: Box) -> AttemptResult:
-    """Deliver a message for five recipients to a sink that takes two at a time."""
-    received = message(*(f"u{number}@example.org" for number in range(5)))
-    entry = QueueEntry("Q1", EPOCH_AT, EPOCH_AT, received.envelope, received.data)
-    claim = Claim(entry, QueuedDelivery("Q1", 0, "default", received.envelope.recipients), 1)
-    return await sink_delivery.deliver(SinkChain([Binding("box", box)]), "box", claim, 2)
-
-
-async def test_a_sink_gets_at_most_recipients_max_in_one_call() -> None:
-    box = Box()
-    assert (await deliver_in_pairs(box)).replies == (DELIVERED,) * 5
-    assert [len(recipients) for _, recipients, _ in box.got] == [2, 2, 1]
-
-
-@pytest.mark.parametrize("second", [Reply(451, "down", "4.3.0"), "an invalid answer"])
-async def test_a_failure_in_a_later_call_defers_only_the_remaining_recipients(second: Answer) -> None:
-    answers = iter([None, second])
+@pytest.mark.parametrize("second", [Reply(451, "full", "4.2.2"), "an invalid answer"])
+async def test_a_sink_gets_one_part_in_a_call_and_a_failure_defers_only_that(tmp_path: Path, second: Answer) -> None:
+    answers = iter([None, second, None])
     box = Box(lambda _: next(answers))
-    result = await deliver_in_pairs(box)
-    assert [reply.code for reply in result.replies if reply] == [250, 250, 451, 451, 451]
-    assert (result.kind, len(box.got)) == (OutcomeKind.ACCEPTED, 2)
+    async with bench_of(tmp_path, box) as bench:
+        bench.observer.count_recipients = lambda _waiting, _hop: 2
+        await bench.acceptor.accept(message(*(f"u{number}@example.org" for number in range(5))))
+        await until(lambda: (bench.counters.relayed, bench.counters.deferred) == (2, 1))
+    assert [len(recipients) for _, recipients, _ in box.got] == [2, 2, 1]

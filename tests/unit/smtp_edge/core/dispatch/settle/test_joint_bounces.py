@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -19,8 +20,7 @@ UNKNOWN = "a@relay.test", "b@relay.test"
 
 @pytest.fixture
 async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
-    monkeypatch.setattr(joint_bounces, "PAUSE_S", 0.02)
-    monkeypatch.setattr(joint_bounces, "PAUSES_MAX", 1000)
+    monkeypatch.setattr(joint_bounces, "PAUSE_FIRST_S", 0.02)
     return bench_of(tmp_path, alias(GONE), Transport(["inline:{a@relay.test=error:moved, relay.test=error:unknown}"]))
 
 
@@ -47,12 +47,11 @@ async def test_each_message_has_its_own_bounce(bench: Bench) -> None:
     assert list_bounces(bench) == [list(UNKNOWN)] * 2
 
 
-async def test_a_part_keeps_its_bounce_if_the_joint_one_was_not_stored(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    combine = joint_bounces.JointBounces._combine
-    monkeypatch.setattr(joint_bounces.JointBounces, "_combine", lambda *given: replace(combine(*given), reports=()))
+async def test_each_draft_is_sent_if_the_joint_bounce_was_not_stored(bench, monkeypatch) -> None:
+    replacement = joint_bounces.plan_replacement
+    monkeypatch.setattr(joint_bounces, "plan_replacement", lambda *given: replace(replacement(*given), token=0))
+    monkeypatch.setattr(joint_bounces, "DRAFT_MARGIN", timedelta(seconds=0.3) - joint_bounces.GATHER)
     async with bench:
         await bench.acceptor.accept(message(*UNKNOWN))
         await idle(bench)
-    assert list_bounces(bench) in ([[UNKNOWN[0]]], [[UNKNOWN[1]]])
+    assert list_bounces(bench) == [[UNKNOWN[0]], [UNKNOWN[1]]]

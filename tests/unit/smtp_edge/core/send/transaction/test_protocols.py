@@ -201,13 +201,13 @@ CROWD = [Recipient(f"p{n}@example.org") for n in range(7)]
 
 @pytest.mark.parametrize("keywords", [KEYWORDS, ()])
 @pytest.mark.rfc("9422 4.2")
-async def test_more_recipients_than_a_transaction_takes_follow_at_once(
+async def test_more_recipients_than_a_transaction_takes_are_left_out(
     client: DeliveryClient, keywords: tuple[str, ...]
 ) -> None:
     async with smtp_server(Script(keywords=(*keywords, "LIMITS RCPTMAX=3"))) as server:
         result = await send_and_wait(client, target(server), job(*CROWD))
-        assert (result.kind, codes(result), result.left_out) == (OutcomeKind.ACCEPTED, [250] * 7, ())
-        assert [len(group) for group in server.seen.accepted] == [3, 3, 1]
+        assert (codes(result), result.left_out, result.recipients_max) == ([250] * 3 + [None] * 4, (3, 4, 5, 6), 3)
+        assert [len(group) for group in server.seen.accepted] == [3]
         assert server.seen.connections == 1
 
 
@@ -215,7 +215,8 @@ async def test_more_recipients_than_a_transaction_takes_follow_at_once(
 async def test_domains_beyond_the_limit_get_another_session(client: DeliveryClient) -> None:
     async with smtp_server(Script(keywords=(*KEYWORDS, "LIMITS RCPTDOMAINMAX=1"))) as server:
         result = await send_and_wait(client, target(server), job(ANN, CAROL, BOB))
-        assert codes(result) == [250, 250, 250]
+        assert (codes(result), result.left_out) == ([250, None, 250], (1,))
+        await send_and_wait(client, target(server), job(CAROL))
         assert server.seen.accepted == [("ann@example.org", "bob@example.org"), ("carol@other.test",)]
         assert server.seen.connections == 2
         await send_and_wait(client, target(server), job(CAROL))
@@ -230,19 +231,17 @@ async def test_a_session_ends_after_as_many_messages_as_the_remote_wants(client:
         assert server.seen.connections == 2
 
 
-@pytest.mark.parametrize("too_many", ["452 4.5.3 too many", "552 5.5.3 too many", "552 too many recipients"])
+@pytest.mark.parametrize("too_many", ["452 4.5.3 too many", "552 5.5.3 too many", "552 too many", "550 5.5.3 Too many"])
+@pytest.mark.parametrize(
+    ("first", "final", "code"), [("250 Ok", "250 Ok", 250), ("250 Ok", "451 Later", 451), ("551 Gone", "250 Ok", 551)]
+)
 @pytest.mark.rfc("5321 4.5.3.1.10b")
-async def test_recipients_that_were_too_many_follow_at_once(client: DeliveryClient, too_many: str) -> None:
-    taken: list[str] = []
-
-    def two_at_a_time(line: str) -> str:
-        taken.append(line)
-        return "250 2.1.5 Ok" if len(server.seen.accepted) * 2 + 2 > taken.index(line) else too_many
-
-    async with smtp_server(Script(rcpt=two_at_a_time)) as server:
+async def test_recipients_that_were_too_many_are_left_out(client, too_many, first, final, code) -> None:
+    replies = iter([first] * 2 + [too_many] * 3)
+    async with smtp_server(Script(rcpt=lambda _line: next(replies), final=final)) as server:
         result = await send_and_wait(client, target(server), job(*CROWD[:5]))
-        assert codes(result) == [250] * 5
-        assert [len(group) for group in server.seen.accepted] == [2, 2, 1]
+    assert (codes(result), result.left_out, result.recipients_max) == ([code] * 2 + [None] * 3, (2, 3, 4), 2)
+    assert result.reply.code == code
 
 
 async def test_recipients_are_not_retried_if_the_host_accepted_none(client: DeliveryClient) -> None:
@@ -252,19 +251,10 @@ async def test_recipients_are_not_retried_if_the_host_accepted_none(client: Deli
         assert len(server.seen.said("MAIL")) == 1
 
 
-async def test_a_later_transaction_that_breaks_leaves_only_its_own_recipients(client: DeliveryClient) -> None:
-    script = Script(keywords=(*KEYWORDS, "LIMITS RCPTMAX=3"))
-
-    def third_time_lost(line: str) -> str:
-        if "p3@" in line:
-            script.final = DROP
-        return "250 2.1.5 Ok"
-
-    script.rcpt = third_time_lost
-    async with smtp_server(script) as server:
+async def test_recipients_that_were_left_out_are_not_in_doubt(client: DeliveryClient) -> None:
+    async with smtp_server(Script(keywords=(*KEYWORDS, "LIMITS RCPTMAX=3"), final=DROP)) as server:
         result = await send_and_wait(client, target(server), job(*CROWD))
-        assert (result.kind, codes(result)) == (OutcomeKind.IN_DOUBT, [250] * 3 + [None] * 4)
-        assert server.seen.connections == 1
+    assert (result.kind, result.left_out) == (OutcomeKind.IN_DOUBT, (3, 4, 5, 6))
 
 
 # -- old and odd servers -----------------------------------------------------------------------------------------------
@@ -331,10 +321,10 @@ async def test_authentication_takes_what_is_offered(
             )
 
 
-async def test_refusals_in_several_transactions_keep_their_readings(client: DeliveryClient) -> None:
-    replies = iter(("550 5.1.1 no such user", "250 ok", "452 4.5.3 too many", "550 5.1.1 never heard of"))
+async def test_too_many_recipients_is_not_read_as_a_refusal(client: DeliveryClient) -> None:
+    replies = iter(("550 5.1.1 no such user", "250 ok", "452 4.5.3 too many"))
     recipients = [Recipient(f"{name}@example.org") for name in ("gone", "here", "lost")]
     async with smtp_server(Script(rcpt=lambda line: next(replies))) as server:
         result = await send_and_wait(client, target(server), job(*recipients))
-    assert [reading and reading.about for reading in result.readings] == ["recipient", None, "recipient"]
-    assert result.reading is result.readings[2]
+    assert [reading and reading.about for reading in result.readings] == ["recipient", None, None]
+    assert result.reading is result.readings[0]

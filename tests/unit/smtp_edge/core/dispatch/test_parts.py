@@ -1,0 +1,130 @@
+"""A delivery with more recipients than a transaction takes leaves in parts, each of which is recorded by itself."""
+
+import asyncio
+import re
+
+import pytest
+
+from router.decision import OutcomeKind
+from router.reading import Stage
+from smtp_edge.base.smtp.peer_extension import TOKEN
+from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.core.dispatch.settle import joint_bounces
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, idle, message, refused
+from tests.waiting import until
+
+SENDER = "sue@example.org"
+NO_USER = Reply(550, "No such user", "5.1.1")
+
+
+def people(count):
+    return [f"u{number}@example.org" for number in range(count)]
+
+
+def build_bench(folder, **options):
+    """Return a bench whose first host takes two recipients in a transaction, and whose second one takes all."""
+    bench = Bench(folder, Ordered("host:small", "host:large"), **options)
+    bench.observer.count_recipients = lambda _waiting, hop: 2 if hop.name == "small" else 1000
+    return bench
+
+
+def list_sizes(bench):
+    return [len(job.envelope.recipients) for _, job in bench.client.attempts if job.envelope.sender]
+
+
+def list_sent(bench):
+    return [to.address for _, job in bench.client.attempts if job.envelope.sender for to in job.envelope.recipients]
+
+
+def refuse_first(hop, job):
+    if not job.envelope.sender:
+        return accepted(hop, job)
+    return AttemptResult(OutcomeKind.ACCEPTED, (NO_USER, OK), OK, stage=Stage.DOT)
+
+
+@pytest.mark.parametrize("cut_through", [False, True])
+async def test_each_recipient_gets_the_message_once_under_one_id(tmp_path, cut_through):
+    async with build_bench(tmp_path, cut_through=cut_through) as bench:
+        reply = await bench.acceptor.accept(message(*people(25)))
+        await idle(bench)
+        (queue_id,) = {job.queue_id for _, job in bench.client.attempts}
+        deliveries = (await bench.store.history(queue_id)).deliveries
+    assert (reply.code, list_sizes(bench), list_sent(bench)) == (250, [2] * 12 + [1], people(25))
+    assert len({item.transfer_token for item in deliveries if re.fullmatch(TOKEN, item.transfer_token)}) == 13
+
+
+async def test_a_message_stays_whole_if_its_host_is_down(tmp_path):
+    async with build_bench(tmp_path) as bench:
+        bench.client.answer = lambda hop, job: (refused if hop == "host:small" else accepted)(hop, job)
+        await bench.acceptor.accept(message(*people(5)))
+        await idle(bench)
+    assert list_sizes(bench) == [2, 5]
+
+
+async def test_those_whom_the_host_leaves_out_follow_in_another_transaction(tmp_path):
+    answers = [AttemptResult(OutcomeKind.ACCEPTED, (None, OK), OK, left_out=(0,))]
+    async with build_bench(tmp_path) as bench:
+        bench.client.answer = lambda hop, job: answers.pop() if answers else accepted(hop, job)
+        await bench.acceptor.accept(message(*people(3)))
+        await idle(bench)
+    assert [address[:2] for address in list_sent(bench)] == ["u0", "u1", "u0", "u2"]
+
+
+async def test_only_the_part_whose_reply_was_lost_is_in_doubt(tmp_path):
+    answers = [AttemptResult(OutcomeKind.IN_DOUBT, reason="no reply")]
+    async with build_bench(tmp_path) as bench:
+        bench.client.answer = lambda hop, job: answers.pop() if answers else accepted(hop, job)
+        await bench.acceptor.accept(message(*people(4)))
+        await idle(bench)
+    assert sorted(list_sent(bench)) == sorted(people(4) + people(2))
+
+
+@pytest.mark.parametrize(("answer", "code", "sizes"), [(accepted, 2, [2, 2, 1]), (refuse_first, 4, [2])])
+async def test_a_message_that_cannot_be_stored_passes_only_if_all_parts_do(tmp_path, answer, code, sizes):
+    async def refuse(*_, **__):
+        raise StoreError("the database is away")
+
+    async with build_bench(tmp_path, cut_through=True) as bench:
+        bench.client.answer = answer
+        bench.store._keep = refuse
+        reply = await bench.acceptor.accept(message(*people(5)))
+    assert (reply.code // 100, list_sizes(bench)) == (code, sizes)
+
+
+async def test_outcomes_are_stored_at_once_and_their_failures_share_a_bounce(tmp_path, monkeypatch):
+    monkeypatch.setattr(joint_bounces, "PAUSE_FIRST_S", 0.02)
+    gate = asyncio.Event()
+
+    def answer(hop, job):
+        bench.client.gate = gate
+        return refuse_first(hop, job)
+
+    async with build_bench(tmp_path) as bench:
+        bench.client.answer = answer
+        await bench.acceptor.accept(message(*people(6), sender=SENDER))
+        await until(lambda: bench.counters.relayed == 1)
+        gate.set()
+        await idle(bench)
+    (bounce,) = [job.data.inline.decode() for _, job in bench.client.attempts if not job.envelope.sender]
+    assert sorted(re.findall(r"Final-Recipient: rfc822; (\w+)", bounce)) == ["u0", "u2", "u4"]
+
+
+async def test_sending_pauses_while_the_outcomes_of_300_recipients_are_unrecorded(tmp_path):
+    disk = asyncio.Event()
+    async with Bench(tmp_path, Ordered("host:h"), connections_max=1) as bench:
+        settle = bench.store.settle
+
+        async def settle_slowly(*arguments, **options):
+            await disk.wait()
+            return await settle(*arguments, **options)
+
+        bench.store.settle = settle_slowly
+        for _ in range(6):
+            await bench.acceptor.accept(message(*people(100)))
+        await until(lambda: len(bench.client.attempts) >= 3 and not bench.dispatcher.inflight_count("host:h"))
+        assert len(bench.client.attempts) == 3
+        disk.set()
+        await idle(bench)
+    assert len(bench.client.attempts) == 6
