@@ -30,6 +30,7 @@ jobs:
           - http_fuzz
           - local_fuzz
           - postfix_fuzz
+          - preview_fuzz
           - reply_fuzz
           - search_fuzz
           - session_fuzz

@@ -14,6 +14,8 @@ UNAVOIDABLE = ("connect", "helo", "mail", "rcpt", "data")
 """The events that each message has to pass."""
 HUNG_S = 20.0
 """A sink that hangs counts as an obstacle for this long after its last failure. Only mail can test it again."""
+REFUSED_EDIT_S = 2 * 3600.0
+"""How long a refused edit of a signed body is shown. Clients usually retry their message within this time."""
 EFFECTS = {
     TEMPFAIL: (CRITICAL, "clients get a temporary refusal"),
     ACCEPT: (WARNING, "mail is accepted without it"),
@@ -24,11 +26,14 @@ EFFECTS = {
 def find_failing_sinks(bindings: Iterable[Binding], now: float) -> Iterator[Finding]:
     """Yield a finding for each sink that keeps failing. One that lacks a server has that server as its subject."""
     for binding in bindings:
+        level, effect = EFFECTS[binding.on_failure]
+        name = binding.name
+        if now - binding.refused_edit.at < REFUSED_EDIT_S:  # it recurs at each retry, however much other mail passes
+            text = f"sink {name} may not replace a body, so {effect}; {binding.refused_edit.reason}"
+            yield Finding(Cause.PROTECTED_BODY, name, WARNING, text)
         for run in binding.failure_runs.values():
             if run.count < FAILURES_MIN or now - run.at > REMEMBERED_S:
                 continue
-            level, effect = EFFECTS[binding.on_failure]
-            name = binding.name
             if not run.is_outage:
                 yield Finding(Cause.SINK_FAILED, name, level, f"sink {name} keeps failing (see the log), so {effect}")
             elif run.server is not None and run.server.fault:  # otherwise a client may have chosen a failing request

@@ -39,6 +39,7 @@ CAUSES = {
     Stuck.NAMED_HOPS_OUT: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
     Stuck.NAMED_HOP_DEFERS: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),
     Stuck.SINK_FAILED: (Cause.SINK_FAILED, "wait because a sink failed"),
+    Stuck.SINK_REFUSED: (Cause.SINK_REFUSED, "held because a store or endpoint refused them"),
     Stuck.SERVER_OUT: (Cause.SINK_FAILED, "wait for the answer of a server"),
     Stuck.ENDPOINT_REFUSED: (Cause.EVENTS_WAIT, "wait because their HTTP endpoint refuses them"),
     Stuck.RESTORED: (Cause.RESTORED_MAIL, "are held because they may have been sent before a restore"),
@@ -74,8 +75,12 @@ async def watch_stuck_mail(context: Context, wake_for_server: Callable[[str], No
             except StoreError as error:
                 log.error("queue.search_failed", reason=str(error))
                 shown = True
-        pause_s = min(PAUSE_MAX_S, PAUSE_FACTOR * (context.now() - began), PAUSE_PER_DELIVERY_S * count)
-        await asyncio.sleep(max(CHECK_S, pause_s))
+        await asyncio.sleep(compute_pause(context.now() - began, count))
+
+
+def compute_pause(search_s: float, count: int) -> float:
+    """Return the seconds to wait after a search among `count` deliveries that has taken `search_s`."""
+    return max(CHECK_S, min(PAUSE_MAX_S, PAUSE_FACTOR * search_s, PAUSE_PER_DELIVERY_S * count))
 
 
 async def _report(context: Context, problems: set[tuple[Cause, str]], wake_for_server: Callable[[str], None]) -> bool:

@@ -83,7 +83,7 @@ def labels(keeper: Keeper) -> list[list[bytes]]:
 def test_malware_is_refused_and_the_rest_is_labelled(folder: Path) -> None:
     with clamd(folder / "clamd") as scanner, mesh(folder / "c", scanner.socket) as (cluster, keeper):
         relay = cluster.relays["relay A"]
-        refused = (550, "5.7.1 the message contains malware")
+        refused = (550, "5.7.1 the message contains malware: Smtpmesh.Test.UNOFFICIAL")
         assert send(relay, b"harmless")[0] == 250
         assert send(relay, MALWARE) == refused
         assert send(relay, MALWARE, "ann", "bob") == refused

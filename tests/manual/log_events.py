@@ -38,7 +38,7 @@ SUBJECTS = {
         attempt canary delivery dsn events feedback limit limits message.converted mta_sts oauth probe
         recipient route site tls
     """,
-    "The queue": "drain queue",
+    "The queue": "drain hold_notice message.read message.read_refused queue",
     "Second copies, PostgreSQL and takeovers": "copies queue.doubts_ended queue.doubts_left queue.file_not_restored",
     "Senders and orders": "admin order orders queue.order sender web",
     "The node and its workers": "clock file finding library log node python server supervisor table worker",

@@ -1,9 +1,9 @@
 """Declares the handlers of admin calls.
 
 A handler is a function that is named after its call in `admin.proto`: `forget_node` answers `ForgetNode`. It must be
-declared with `reads` or `changes`, or no node starts. It runs on the node's event loop, and takes the time from
-`node.context`, so that it also works in a simulation. To refuse a call, it raises an error that `table.CODES` lists, or
-a `CallError` with one of the codes below.
+declared with `reads`, `changes` or `shows_mail`, or no node starts. It runs on the node's event loop, and takes the
+time from `node.context`, so that it also works in a simulation. To refuse a call, it raises an error that `table.CODES`
+lists, or a `CallError` with one of the codes below.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ class Handler:
 
     function: Callable[..., Awaitable[Any]]
     needs_operator: bool
+    needs_mail_reader: bool = False
 
 
 def reads(function: Callable[[Node, Any], Awaitable[object]]) -> Handler:
@@ -41,3 +42,8 @@ def reads(function: Callable[[Node, Any], Awaitable[object]]) -> Handler:
 def changes(function: Callable[[Node, Any, str], Awaitable[object]]) -> Handler:
     """Declare a handler that runs only for an operator. It gets the node, the request and the operator's name."""
     return Handler(function, needs_operator=True)
+
+
+def shows_mail(function: Callable[[Node, Any, str], Awaitable[object]]) -> Handler:
+    """Declare a handler that runs only for an operator who may read mail. It gets the arguments of `changes`."""
+    return Handler(function, needs_operator=True, needs_mail_reader=True)

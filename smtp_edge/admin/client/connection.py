@@ -43,6 +43,8 @@ USER_HEADER = "smtpmesh-user"
 """The gRPC metadata key under which the client sends the name of the user who runs the command."""
 READER_HEADER = "smtpmesh-reader"
 """The gRPC metadata key with which a node marks a call that it forwards for a caller who may only read."""
+MAIL_READER_HEADER = "smtpmesh-mail-reader"
+"""The gRPC metadata key with which a node marks a call that it forwards for a caller who may read mail."""
 NODE_HEADER = "smtpmesh-node"
 """The gRPC metadata key under which a node sends its name when it has accepted a streaming call."""
 OPTIONS: list[tuple[str, Any]] = [

@@ -7,13 +7,15 @@ once.
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING
 
 import grpc
 
 from smtp_edge.admin.calls.forwarder import Forwarder
-from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER
+from smtp_edge.admin.client.connection import MAIL_READER_HEADER, READER_HEADER, USER_HEADER
 from smtp_edge.admin.server.roles import NotAllowedError, Roles
+from smtp_edge.control.orders.rights import refuse_mail
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 
@@ -36,4 +38,8 @@ class ForwardingService(pb_grpc.ForwardingServicer):
             header = (USER_HEADER, self._roles.demand_operator(context).encode("ascii", "replace").decode())
         except NotAllowedError:
             header = (READER_HEADER, "1")
-        return await self._forwarder.forward(request, (header,))
+        metadata = [header]
+        with contextlib.suppress(NotAllowedError):
+            self._roles.demand_operator(context, refuse_mail)
+            metadata.append((MAIL_READER_HEADER, "1"))
+        return await self._forwarder.forward(request, tuple(metadata))

@@ -14,6 +14,7 @@ from smtp_edge.admin.client.answers import CallError
 from smtp_edge.admin.client.connection import METHODS, NODE_HEADER, SERVICE
 from smtp_edge.admin.responses.convert import convert_event
 from smtp_edge.admin.server.roles import NotAllowedError, Roles
+from smtp_edge.control.orders.rights import refuse_mail
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -45,7 +46,9 @@ class AdminService:
     async def _answer(self, method: str, request: Any, context: Context) -> Any:
         try:
             self._roles.admit(context)
-            return await self._calls.answer(method, request, partial(self._demand_operator, context))
+            return await self._calls.answer(
+                method, request, partial(self._demand_operator, context), partial(self._demand_mail_reader, context)
+            )
         except CallError as error:
             await context.abort(grpc.StatusCode[error.code], str(error))
 
@@ -61,6 +64,14 @@ class AdminService:
         except NotAllowedError as error:
             # Event order.refused: A caller that is not an operator has tried to change something.
             log.warning("order.refused", client=context.peer(), reason=str(error))
+            raise
+
+    def _demand_mail_reader(self, context: Context) -> str:
+        try:
+            return self._roles.demand_operator(context, refuse_mail)
+        except NotAllowedError as error:
+            # Event message.read_refused: A caller has asked for the content of a message without the right to.
+            log.warning("message.read_refused", client=context.peer(), reason=str(error))
             raise
 
 

@@ -91,6 +91,8 @@ class OutsideServer:
     ) -> None:
         self.name = name
         self.timeout_s = timeout_s
+        self.level = Cause.SERVER_OUT.level
+        """The level of an outage in `health`, as long as no client is refused because of it."""
         self._probe = probe
         self.fault = ""
         """Why the server is out, or an empty string. Of several servers, ask those with a fault last."""
@@ -243,7 +245,7 @@ class OutsideServer:
         self._shown = True
         if (problems := _problems.get(asyncio.get_running_loop())) is not None:
             text = f"{self.name} is out: {self.fault}"
-            level = None
+            level = self.level
             if self._refusals_count >= REFUSALS_MIN:
                 text = f"{text}; clients that need it get a temporary refusal"
                 level = CRITICAL

@@ -21,6 +21,11 @@ def unstuff(whole: bytes) -> bytes:
     return _replace_dots(whole, b"\r\n").removeprefix(b".")
 
 
+def unstuff_piece(before: bytes, piece: bytes) -> bytes:
+    """Remove the stuffed dots from a piece of mail data. `before` has the two bytes that precede it, if any."""
+    return _replace_dots((b"\r\n" + before)[-2:] + piece, b"\r\n")[2:]
+
+
 def _replace_dots(chunk: bytes, start: bytes) -> bytes:
     return chunk.replace(DOT_LINE, start) if DOT in chunk else chunk
 

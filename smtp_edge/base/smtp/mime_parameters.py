@@ -23,7 +23,7 @@ from smtp_edge.base.smtp.address_list import find_comment_end
 _TOKEN = re.compile(r'"(?:[^"\\]+|\\.)*"?|[;=]|\s+|[^"(;=\s]+', re.DOTALL | re.ASCII)
 """Matches anything but a comment. The closing quote is optional, so that the pattern never backtracks."""
 _QUOTING = re.compile(r'\\(.)|"', re.DOTALL)
-_SLOW_CODECS = ("idna", "punycode")
+SLOW_CODECS = ("idna", "punycode")
 """Python knows these names, but they are no charsets, and take quadratic time."""
 
 
@@ -121,7 +121,7 @@ def _decode(sections: Sequence[Section]) -> str:
             return section.value
     charset, _, content = join_sections(sections)
     with suppress(LookupError, ValueError):
-        if codecs.lookup(charset).name not in _SLOW_CODECS:
+        if codecs.lookup(charset).name not in SLOW_CODECS:
             content = content.decode(charset).encode()
     return content.decode("utf-8", "surrogateescape")
 

@@ -21,8 +21,13 @@ def find_subject(header: bytes) -> str:
     match = _SUBJECT.search(b"\n" + header)
     if match is None:
         return ""
-    text = _ENCODED_WORDS.sub(_decode_words, " ".join(match[1].decode(errors="replace").split()))
+    text = decode_text(match[1].decode(errors="replace"))
     return CONTROL_CHARACTERS.sub("?", " ".join(text.split()))[:CHARACTERS_MAX].encode(errors="replace").decode()
+
+
+def decode_text(value: str) -> str:
+    """Unfold the beginning of a field's value, and decode its encoded words (RFC 2047). Never raises."""
+    return _ENCODED_WORDS.sub(_decode_words, " ".join(value.split())[:ENCODED_BYTES_MAX])
 
 
 def _decode_words(match: re.Match[str]) -> str:

@@ -140,7 +140,7 @@ def _inherit_from(parent: Path, plan: NodePlan, *, has_smart_hosts: bool) -> Nod
 
     if not (parent / "node.toml").exists():
         note = f'admin.peers is "none", because {parent} has no node.toml. Set it as on the other nodes.'
-        return replace(plan, peers="none", notes=(note,))
+        return replace(plan, peers="none", peers_read_mail=False, notes=(note,))
     inheritance, handover = read_inheritance(parent / "node.toml", secrets=True)
     if handover is not None and has_smart_hosts:
         raise click.UsageError(f"the smart hosts are those in the {SHARED_FILE} of {parent}; leave --smart-host out")

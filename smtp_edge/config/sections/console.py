@@ -43,6 +43,8 @@ class ConsoleSettings(Section):
     """
     operators: tuple[str, ...] = ()
     """The users who may change things. All others may only read."""
+    mail_readers: tuple[str, ...] = ()
+    """Those of the `operators` who may also read the content of waiting mail."""
 
 
 def find_problems(console: ConsoleSettings, mail_users: Iterable[Path | None]) -> Iterator[Problem]:

@@ -1,4 +1,4 @@
-"""Decides who may give orders to a node, whichever gRPC service or journal brings them. No I/O."""
+"""Decides who may give orders to a node, whichever service or journal brings them, and who may read mail. No I/O."""
 
 from __future__ import annotations
 
@@ -35,6 +35,8 @@ class Caller:
     """False for a program, whose certificate looks like that of a node."""
     is_for_reader: bool = False
     """True if the caller forwards the call of somebody who may only read."""
+    is_for_mail_reader: bool = False
+    """True if the caller forwards the call of somebody who may read mail. Releases up to 0.7.0 never say so."""
 
 
 def refuse_orders(caller: Caller, admin: AdminSettings) -> str:
@@ -59,5 +61,30 @@ def refuse_orders(caller: Caller, admin: AdminSettings) -> str:
             if caller.is_for_reader:
                 return f"accepts no changes from a caller who may only read at {caller.name}"
             return "" if caller.runs_node else f"accepts no changes from {caller.name}, which does not run a node"
+        case _:
+            assert_never(caller.entrance)
+
+
+def refuse_mail(caller: Caller, admin: AdminSettings) -> str:
+    """Return why a caller may not read the content of mail, or an empty string if it may. Only an operator can."""
+    refusal = refuse_orders(caller, admin)
+    match caller.entrance:
+        case Entrance.SOCKET | Entrance.MACHINE:
+            return ""
+        case Entrance.LOOPBACK:
+            return "mail cannot be read over loopback, where any local user can connect; use the Unix socket"
+        case Entrance.NETWORK:
+            if refusal or {caller.name, caller.node_id}.isdisjoint(admin.mail_readers):
+                return (
+                    f"{caller.name} may not read mail: a certificate must be in admin.operators and"
+                    " admin.mail_readers, and a command at another node needs admin.peers_read_mail"
+                )
+            return ""
+        case Entrance.CLUSTER:
+            if admin.peers != "change" or not admin.peers_read_mail:
+                return 'shows other nodes no mail: it needs admin.peers_read_mail = true and admin.peers = "change"'
+            if refusal or not caller.is_for_mail_reader:
+                return f"shows mail only to callers at the socket of {caller.name}, or in its admin.mail_readers"
+            return ""
         case _:
             assert_never(caller.entrance)

@@ -363,7 +363,7 @@ class CutThrough:
         message = self._open.get(settlement.queue_id)
         if message is None:
             return False
-        if settlement.state is DeliveryState.FAILED and self.can_refuse(settlement.queue_id):
+        if _is_refusal(settlement) and self.can_refuse(settlement.queue_id):
             reply = settlement.reply.removesuffix(EXIT_REFUSED) + (EXIT_REFUSED if message.accept_token else "")
             self._refuse(message, NextHopRefusal(reply))
             return True
@@ -533,6 +533,11 @@ class RecentTransfers:
         is_first = would_be_remembered and key not in self._young and key not in self._old
         self._young.add(key)
         return is_first
+
+
+def _is_refusal(settlement: Settlement) -> bool:
+    """Return True if a delivery has failed, and was not discarded on purpose."""
+    return settlement.state is DeliveryState.FAILED and all(note.event != "removed" for note in settlement.notes)
 
 
 def _are_all_relayed(fates: Iterable[RecipientFate]) -> bool:

@@ -39,6 +39,7 @@ from smtp_edge.core.receive.listeners.listener import (
     Protocols,
     SharedListenerOptions,
 )
+from smtp_edge.core.receive.policy.name_lookups import OFF, NameLookups
 from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.session.options import Acceptor, OnRefusal
 from smtp_edge.sinks.engine.chain import SinkChain
@@ -86,6 +87,7 @@ class Inbound:
         self._on_refusal = on_refusal
         self._protocols = protocols
         self._own_refusals = OwnRefusals(problems)
+        self._name_lookups = NameLookups()
         self._memory = ReceiveMemory(settings.limits.buffer_bytes_max)
         self._acceptor = clients
         self.listeners: list[Listener] = []
@@ -134,6 +136,7 @@ class Inbound:
             reuse_port=settings.node.workers > 1,
             on_refusal=self._on_refusal,
             own_refusals=self._own_refusals,
+            name_lookups=self._name_lookups,
             protocols=self._protocols,
         )
         sections = [section for section in settings.listener if section.protocol in ("smtp", *self._protocols)]
@@ -188,6 +191,8 @@ class Inbound:
     def switch(self, change: ListenerChange) -> None:
         """Make new sessions use the prepared settings. This cannot fail."""
         self._memory.bytes_max = change.settings.limits.buffer_bytes_max
+        serves_strangers = any(section.relay_domains for section in change.settings.listener)
+        self._name_lookups.configure(change.settings.dns if serves_strangers else OFF)
         self._mesh_listener.apply(change.shared, compute_size_bytes_max(change.settings))
         for listener, prepared in change.kept:
             listener.apply(prepared)
@@ -230,6 +235,7 @@ class Inbound:
         await asyncio.gather(*(listener.stop(grace_s) for listener in (*self.listeners, *self._closing)))
         self.listeners = []
         self._closing = []
+        await self._name_lookups.stop()
         for authenticators in (*self._retired, self._authenticators):
             await stop_authenticators(authenticators)
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import structlog
 
 from smtp_edge.base.smtp.address import parse_mailbox
-from smtp_edge.sinks.api import Discard, Disconnect, Message, Notify, Quarantine, Reject, TempFail
+from smtp_edge.sinks.api import Discard, Disconnect, Message, Notify, Quarantine, Reject, Tables, TempFail
 from smtp_edge.sinks.message.fields import Field, make_field
 
 log = structlog.get_logger()
@@ -114,3 +114,8 @@ class Effects:
             for address in self.blind:
                 message.add_recipient(address)
         return Quarantine(self.hold) if self.hold else None
+
+
+def has_hold(*tables: Tables) -> bool:
+    """Return True if a table has the action HOLD, as far as that is known without a look-up."""
+    return any(value.upper().split()[:1] == ["HOLD"] for each in tables for value in each.list_values())

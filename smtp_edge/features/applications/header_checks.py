@@ -23,6 +23,7 @@ from smtp_edge.features.applications.actions import (
     MISCONFIGURED,
     Effects,
     build_refusal,
+    has_hold,
     parse_field,
     split_action,
     split_status,
@@ -72,6 +73,7 @@ class HeaderChecks(Sink):
         self._tables = Tables(tables)
         self._mime_tables = Tables(mime_tables)
         self.watched_files = (*self._tables.watched_files, *self._mime_tables.watched_files)
+        self.quarantines = has_hold(self._tables, self._mime_tables)
         self._removed = frozenset(name.lower().removesuffix(":") for name in remove)
         if not (self._tables or self._mime_tables or self._removed):
             raise ValueError("tables, mime_tables or remove is required")

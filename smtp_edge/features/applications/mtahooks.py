@@ -36,7 +36,6 @@ from smtp_edge.sinks.api import (
     Quarantine,
     Recipient,
     Reject,
-    Signed,
     Sink,
     TempFail,
     Verdict,
@@ -77,9 +76,9 @@ class MTAHooks(Sink):
         auth_file: str = "",
         ca_file: str = "",
         contents: bool = True,
-        signed: Literal["refuse", "strip", "annotate", "resign"] = "refuse",
+        signed: Literal["auto", "refuse", "strip", "annotate", "resign"] = "auto",
     ) -> None:
-        self._signed = None if signed == "refuse" else Signed(signed)
+        self._signed = signed
         if not stages:
             raise ValueError("stages must not be empty")
         self._url = parse_http_url(url, instead_of_password="write them into auth_file")

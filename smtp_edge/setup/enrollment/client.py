@@ -150,7 +150,8 @@ def _read_inheritance(answer: Mapping[str, Any]) -> Inheritance:
     if "left_out" in answer:
         peers = answer["peers"] if answer.get("peers") in ("read", "change") else "none"  # early 0.1.0 builds lack it
         copied = {key: answer[key] for key in ("clients", "shared", "listener", "left_out", "closed")}
-        return Inheritance(**copied, peers=peers, files=answer.get("files", {}))
+        read_mail = answer.get("peers_read_mail") is True
+        return Inheritance(**copied, peers=peers, peers_read_mail=read_mail, files=answer.get("files", {}))
     reason = "the inviting node runs an older release, which does not say how it restricts its clients"
     closed = explain_closed(reason, answer["clients"]) if answer["clients"] else ""
     return replace(plan_inheritance(answer["shared"]), closed=closed)

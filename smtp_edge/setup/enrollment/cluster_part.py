@@ -15,7 +15,7 @@ from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import salvage_section
 from smtp_edge.setup.enrollment.authority_service import ClusterPart
 from smtp_edge.setup.enrollment.handover import Handover, collect_files
-from smtp_edge.setup.enrollment.inheritance import Inheritance, plan_inheritance
+from smtp_edge.setup.enrollment.inheritance import Inheritance, plan_inheritance, read_peer_rights
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 
 DEBIAN_OWN_ADDRESS = "127.0.1.1"
@@ -63,7 +63,7 @@ def read_inheritance(config: Path, *, secrets: bool = False) -> tuple[Inheritanc
     if sources.shared_path is None:
         return plan_inheritance(raw, sources.own), None
     handover = collect_files(sources, secrets=secrets)
-    return Inheritance(peers=raw.get("admin", {}).get("peers", "none"), files=handover.files), handover
+    return Inheritance(files=handover.files, **read_peer_rights(raw)), handover
 
 
 def read_operators(config: Path) -> list[str]:

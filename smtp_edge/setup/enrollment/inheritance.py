@@ -40,7 +40,7 @@ OWN_KEYS = {
     "cluster": ("ca", "certificate", "key", "authority"),
     "gossip": ("listen", "advertise", "join"),
     "mesh": ("listen", "advertise"),
-    "admin": ("listen", "advertise", "peers"),
+    "admin": ("listen", "advertise", "peers", "peers_read_mail"),
 }
 """The keys that are written into every new node.toml, so that the operator need not be told about them."""
 
@@ -63,6 +63,8 @@ class Inheritance:
     """The value of `admin.peers`, which says what commands on other nodes may do to the node."""
     files: Mapping[str, str] = field(default_factory=dict)
     """The files of a `Handover`. If there are any, they replace all of the above except `peers`."""
+    peers_read_mail: bool = False
+    """The value of `admin.peers_read_mail`."""
 
     def format_listener(self) -> str:
         """Format the keys of `listener` as lines of TOML."""
@@ -111,8 +113,13 @@ def plan_inheritance(raw: Mapping[str, Any], written: Mapping[str, Any] | None =
     listener = {key: value for key, value in _get_first_listener(written).items() if key in LISTENER_KEYS}
     if "name" in listener:
         listener["name"] = name
-    peers = raw.get("admin", {}).get("peers", "none")
-    return Inheritance(clients, shared, listener, list(_list_left_out(raw, shared)), closed, peers)
+    return Inheritance(clients, shared, listener, list(_list_left_out(raw, shared)), closed, **read_peer_rights(raw))
+
+
+def read_peer_rights(raw: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of an `Inheritance` that come from the section [admin] of a configuration."""
+    admin = raw.get("admin", {})
+    return {"peers": admin.get("peers", "none"), "peers_read_mail": admin.get("peers_read_mail") is True}
 
 
 def _get_first_listener(sections: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -79,19 +79,19 @@ def _describe_moved(sources: Sources) -> list[str]:
 
 def inherit(plan: NodePlan, inheritance: Inheritance) -> NodePlan:
     """Return the plan with the settings that the node inherits. Smart hosts and routes in the plan are kept."""
+    plan = replace(plan, peers=inheritance.peers, peers_read_mail=inheritance.peers_read_mail)
     if inheritance.files:
         files = unpack_files(inheritance.files, plan.folder)
         notes = [f"{plan.folder / name} exists, and was kept." for name in files if (plan.folder / name).exists()]
         if names := list_required_variables(decode_text(files[SHARED_FILE])):
             notes.append(f"{SHARED_FILE} needs these environment variables: {', '.join(names)}.")
-        return replace(plan, files=files, peers=inheritance.peers, notes=tuple(notes))
+        return replace(plan, files=files, notes=tuple(notes))
     return replace(
         plan,
         clients=tuple(inheritance.clients),
         listener=inheritance.format_listener(),
         restrictions=inheritance.format_restrictions(),
         exits=plan.exits or inheritance.format_exits(),
-        peers=inheritance.peers,
         notes=tuple(inheritance.describe()),
     )
 

@@ -61,6 +61,7 @@ def build_configuration(
         if is_single
         else build_toml(overrides or {}),
         peers=f'peers = "{plan.peers}"'.ljust(34),
+        read_mail=READ_MAIL if plan.peers_read_mail else "",
         workers=(f"workers = {plan.workers}" if plan.workers > 1 else f"# workers = {CORES_SHOWN}").ljust(34),
     )
 
@@ -201,4 +202,8 @@ listen = "{mesh}"
 {mail}[admin]
 listen = "unix:admin.sock"        # in data_dir; only this user and root
 {peers}# what commands on other nodes may do here: "none", "read" or "change"
+{read_mail}"""
+
+READ_MAIL = """\
+peers_read_mail = true            # with "change", they may also read waiting mail
 """

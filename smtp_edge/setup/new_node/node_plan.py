@@ -45,6 +45,8 @@ class NodePlan:
     """TOML text with access rules and limits."""
     peers: str = "change"
     """The value of `admin.peers`. A new cluster allows everything; further nodes get the value of an existing one."""
+    peers_read_mail: bool = True
+    """The value of `admin.peers_read_mail`, which further nodes get in the same way."""
     notes: tuple[str, ...] = ()
     """Sentences for the operator about settings that were not copied from another node."""
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)

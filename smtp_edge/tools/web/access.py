@@ -38,6 +38,8 @@ class Visitor:
 
     name: str
     may_change: bool
+    is_mail_reader: bool
+    """False if the visitor may not read the content of mail, even with the right to change things."""
 
 
 class Gate(Protocol):
@@ -62,7 +64,7 @@ class TokenGate:
 
     def __init__(self, token: str, *, read_only: bool) -> None:
         self._token = token
-        self._visitor = Visitor("", not read_only)
+        self._visitor = Visitor("", not read_only, is_mail_reader=True)
 
     async def admit(self, request: web.Request) -> Visitor:
         if request.url.host not in ("127.0.0.1", "localhost", "::1"):
@@ -90,6 +92,7 @@ class LoginGate:
         self._path = self._url.path.rstrip("/")
         self._users = UsersFile(settings.users_file)
         self._operators = frozenset(() if read_only else settings.operators)
+        self._mail_readers = frozenset(settings.mail_readers)
         self._guard = Guard(per_client=FAILURES_PER_CLIENT, per_user=FAILURES_PER_USER)
         self._one = asyncio.Lock()
         self.bases = tuple(dict.fromkeys((f"{self._path}/", "/")))  # a proxy may pass the path on, or remove it
@@ -103,7 +106,7 @@ class LoginGate:
         user, password = _read_login(request)
         async with self._one:  # or guesses that arrive together would all pass the guard
             await self._check_login(user, password, _find_client(request))
-        return Visitor(user, user in self._operators)
+        return Visitor(user, user in self._operators, user in self._mail_readers)
 
     async def _check_login(self, user: str, password: str, client: str) -> None:
         """Raise an HTTP exception unless the password is right and the client may try it."""

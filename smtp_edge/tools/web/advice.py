@@ -16,7 +16,7 @@ VIEWS: dict[str, tuple[str, str, Json]] = {
     **dict.fromkeys((Cause.THROTTLED, Cause.QUOTA, Cause.HOST_DRAINED), ("Providers", "providers", {})),
     **dict.fromkeys((Cause.NO_PATH, Cause.ROUTE_POLICY, Cause.LINK_DOWN, Cause.PINNED), ("Routes", "routes", {})),
     **dict.fromkeys(
-        (Cause.MAIL_HELD, Cause.REPEATED_FAILURES, Cause.CRASHING_MAIL, Cause.RESTORED_MAIL),
+        (Cause.MAIL_HELD, Cause.SINK_REFUSED, Cause.REPEATED_FAILURES, Cause.CRASHING_MAIL, Cause.RESTORED_MAIL),
         ("Held mail", "queue", {"state": "held"}),
     ),
     Cause.BOUNCE_SHARE: ("Bounced mail", "search", {"status": "bounced", "since": "24h"}),

@@ -3,6 +3,7 @@
     GET  /             the page, and below this path the other files of `static/`
     GET  /events       server-sent events with the cluster's state after each poll
     GET  /QUERY        the data of a view; `queries.QUERIES` has the names
+    GET  /content      the header, text and attachments of the waiting message `id` at `node`
     POST /call/NAME    makes an admin call, such as DrainHost; `calls.CALLS` has the names
     POST /order        a short form of the calls that drain a node or a smart host, or end the drain
     POST /sender       a short form of the calls that stop or resume a sender, or release its mail
@@ -28,9 +29,11 @@ import msgspec
 import structlog
 from aiohttp import web
 
+from smtp_edge.admin.client.content import read_content
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.tools.web.access import Gate
+from smtp_edge.sinks.message.preview import build_preview
+from smtp_edge.tools.web.access import Gate, Visitor
 from smtp_edge.tools.web.calls import CALLS, pass_call
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError
@@ -40,8 +43,8 @@ from smtp_edge.tools.web.short_orders import DrainOrder, SenderOrder
 
 log = structlog.get_logger()
 
-USER = ContextVar[str]("user")
-"""The name of the visitor whose request is being handled."""
+VISITOR = ContextVar[Visitor]("visitor")
+"""The visitor whose request is being handled."""
 Body = TypeVar("Body")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -126,7 +129,7 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
 
     async def take_act(request: web.Request) -> web.Response:
         body = await _read(request, ActBody)
-        return await _answer(queue_orders.act(body.ticket, body.reason, USER.get()))
+        return await _answer(queue_orders.act(body.ticket, body.reason, VISITOR.get().name))
 
     async def poll(_: web.Application) -> AsyncIterator[None]:
         task = asyncio.create_task(live.run())
@@ -141,6 +144,7 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
         application.add_routes(
             [
                 web.get(f"{base}events", send_events),
+                web.get(f"{base}content", partial(_send_content, live)),
                 web.get(f"{base}{{query:{'|'.join(QUERIES)}}}", answer_query),
                 web.get(f"{base}{{path:.*}}", send_file),
                 web.post(f"{base}call/{{method:{'|'.join(CALLS)}}}", take_call),
@@ -153,9 +157,23 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
     return application
 
 
+async def _send_content(live: LivePage, request: web.Request) -> web.Response:
+    visitor = VISITOR.get()
+    if not (visitor.may_change and visitor.is_mail_reader):
+        needed = (
+            "a login in console.operators and console.mail_readers" if visitor.name else "the right to make changes"
+        )
+        raise web.HTTPForbidden(text=f"reading mail needs {needed}, in a console without --read-only")
+    node = request.query.get("node", "")
+    queue_id = request.query.get("id", "")
+    # Event web.read: A user of the console has asked a node for the content of a message.
+    log.info("web.read", user=visitor.name, node=node, queue_id=queue_id)
+    return await _answer(live.nodes.ask_one(node, lambda client: build_preview(read_content(client, queue_id))))
+
+
 async def _make_call(live: LivePage, method: str, fields: Json, node: str) -> Json:
     # Event web.order: The console has passed the admin call of a button on to the nodes.
-    log.info("web.order", user=USER.get(), order=method, node=node, request=fields)
+    log.info("web.order", user=VISITOR.get().name, order=method, node=node, request=fields)
     return await pass_call(live, method, fields, node)
 
 
@@ -172,7 +190,7 @@ def _build_guard(gate: Gate) -> Any:
         visitor = await gate.admit(request)
         if request.method not in ("GET", "HEAD") and not visitor.may_change:
             raise web.HTTPForbidden(text="you may only read in this console")
-        USER.set(visitor.name)
+        VISITOR.set(visitor)
         return await handler(request)
 
     return guard

@@ -2634,6 +2634,56 @@ class GetMessageRequest(_message.Message):
 Global___GetMessageRequest: _TypeAlias = GetMessageRequest  # noqa: Y015
 
 @_typing.final
+class ReadMessageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    HEADER_ONLY_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    queue_id: _builtins.str
+    header_only: _builtins.bool
+    position: _builtins.int
+    """0, or the `next_position` of the previous response"""
+    def __init__(
+        self,
+        *,
+        queue_id: _builtins.str = ...,
+        header_only: _builtins.bool = ...,
+        position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header_only", b"header_only", "position", b"position", "queue_id", b"queue_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadMessageRequest: _TypeAlias = ReadMessageRequest  # noqa: Y015
+
+@_typing.final
+class ReadMessageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTENT_FIELD_NUMBER: _builtins.int
+    NEXT_POSITION_FIELD_NUMBER: _builtins.int
+    content: _builtins.bytes
+    """without dot-stuffing; the first piece begins with this node's Received field"""
+    next_position: _builtins.int
+    """0 after the last piece"""
+    def __init__(
+        self,
+        *,
+        content: _builtins.bytes = ...,
+        next_position: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "next_position", b"next_position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadMessageResponse: _TypeAlias = ReadMessageResponse  # noqa: Y015
+
+@_typing.final
 class HistoryNote(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -79,6 +79,11 @@ class AdminStub(object):
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetMessageRequest.SerializeToString,
                 response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetMessageResponse.FromString,
                 _registered_method=True)
+        self.ReadMessage = channel.unary_unary(
+                '/smtpmesh.admin.v1.Admin/ReadMessage',
+                request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ReadMessageRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ReadMessageResponse.FromString,
+                _registered_method=True)
         self.GetGossipStats = channel.unary_unary(
                 '/smtpmesh.admin.v1.Admin/GetGossipStats',
                 request_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetGossipStatsRequest.SerializeToString,
@@ -292,6 +297,13 @@ class AdminServicer(object):
 
     def GetMessage(self, request, context):
         """One message's history on this node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadMessage(self, request, context):
+        """A piece of the content of a waiting or held message. It needs the right to read mail, and each call is logged.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -551,6 +563,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.GetMessage,
                     request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetMessageRequest.FromString,
                     response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetMessageResponse.SerializeToString,
+            ),
+            'ReadMessage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadMessage,
+                    request_deserializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ReadMessageRequest.FromString,
+                    response_serializer=smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ReadMessageResponse.SerializeToString,
             ),
             'GetGossipStats': grpc.unary_unary_rpc_method_handler(
                     servicer.GetGossipStats,
@@ -946,6 +963,33 @@ class Admin(object):
             '/smtpmesh.admin.v1.Admin/GetMessage',
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetMessageRequest.SerializeToString,
             smtpmesh_dot_admin_dot_v1_dot_admin__pb2.GetMessageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadMessage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.admin.v1.Admin/ReadMessage',
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ReadMessageRequest.SerializeToString,
+            smtpmesh_dot_admin_dot_v1_dot_admin__pb2.ReadMessageResponse.FromString,
             options,
             channel_credentials,
             insecure,

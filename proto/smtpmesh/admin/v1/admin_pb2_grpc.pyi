@@ -52,6 +52,8 @@ class AdminStub:
     """Waiting mail: totals by class, and the oldest deliveries."""
     GetMessage: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetMessageRequest, _admin_pb2.GetMessageResponse]
     """One message's history on this node."""
+    ReadMessage: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadMessageRequest, _admin_pb2.ReadMessageResponse]
+    """A piece of the content of a waiting or held message. It needs the right to read mail, and each call is logged."""
     GetGossipStats: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetGossipStatsRequest, _admin_pb2.GetGossipStatsResponse]
     """Gossip in numbers: counters since the start, and the current state."""
     WatchEvents: _grpc.UnaryStreamMultiCallable[_admin_pb2.WatchEventsRequest, _admin_pb2.WatchEventsResponse]
@@ -133,6 +135,8 @@ class AdminAsyncStub(AdminStub):
     """Waiting mail: totals by class, and the oldest deliveries."""
     GetMessage: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetMessageRequest, _admin_pb2.GetMessageResponse]  # type: ignore[assignment]
     """One message's history on this node."""
+    ReadMessage: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadMessageRequest, _admin_pb2.ReadMessageResponse]  # type: ignore[assignment]
+    """A piece of the content of a waiting or held message. It needs the right to read mail, and each call is logged."""
     GetGossipStats: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetGossipStatsRequest, _admin_pb2.GetGossipStatsResponse]  # type: ignore[assignment]
     """Gossip in numbers: counters since the start, and the current state."""
     WatchEvents: _aio.UnaryStreamMultiCallable[_admin_pb2.WatchEventsRequest, _admin_pb2.WatchEventsResponse]  # type: ignore[assignment]
@@ -265,6 +269,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetMessageResponse, _abc.Awaitable[_admin_pb2.GetMessageResponse]]:
         """One message's history on this node."""
+
+    @_abc_1.abstractmethod
+    def ReadMessage(
+        self,
+        request: _admin_pb2.ReadMessageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReadMessageResponse, _abc.Awaitable[_admin_pb2.ReadMessageResponse]]:
+        """A piece of the content of a waiting or held message. It needs the right to read mail, and each call is logged."""
 
     @_abc_1.abstractmethod
     def GetGossipStats(

@@ -66,6 +66,8 @@ Its first word reaches peers and the targets of aliases as `QueueEntry.submitter
 """
 DOUBLE_BOUNCE = "double bounce of"
 """The same for a report on a report, whose own failure causes no further one."""
+HOLD_NOTICE = "notice of held mail"
+"""The `QueueEntry.client` of a notice to `queue.hold_notices_to`, which is handled like a report."""
 
 _WISHES = {RecipientAction.FAILED: Notify.FAILURE, RecipientAction.DELAYED: Notify.DELAY}
 _FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
@@ -86,6 +88,11 @@ class Reporter:
     double_bounces_to: str = ""
     author: str = ""
     """The value of the From field. If it is empty, the author is the postmaster of `hostname`."""
+
+    @property
+    def from_field(self) -> str:
+        """The value of the From field, with its default."""
+        return self.author or f"Mail delivery <postmaster@{self.hostname}>"
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +179,12 @@ def is_report(entry: QueueEntry) -> bool:
         return False
     # A peer of release 0.1.0 does not name the submitter, so its reports are recognised by their From field.
     is_known = entry.submitter.strip()
-    return _began_as(entry, REPORT, DOUBLE_BOUNCE) if is_known else _FORMER_AUTHOR in entry.data.header
+    return _began_as(entry, REPORT, DOUBLE_BOUNCE, HOLD_NOTICE) if is_known else _FORMER_AUTHOR in entry.data.header
+
+
+def is_hold_notice(entry: QueueEntry) -> bool:
+    """Return True for a notice about held mail that a node of this cluster has built."""
+    return _began_as(entry, HOLD_NOTICE)
 
 
 def _began_as(entry: QueueEntry, *prefixes: str) -> bool:
@@ -237,7 +249,7 @@ def _build_content(
     # Unlike +, a join lets the event loop run while it copies a large message.
     body = b"".join([body, *_returned(entry, returned, boundary, utf8=utf8), f"--{boundary}--\r\n".encode()])
     header = [
-        f"From: {reporter.author or f'Mail delivery <postmaster@{hostname}>'}",
+        f"From: {reporter.from_field}",
         f"To: <{one_line(sender)}>",
         f"Subject: {build_subject(results, double=double)}",
         f"Date: {format_datetime(at)}",

@@ -174,17 +174,22 @@ def upgrade_messages(connection: Connection, queue_ids: Sequence[str]) -> None:
 
 
 def _upgrade(connection: Connection, rows: Iterable[Row]) -> None:
-    """Write the columns `WAIT_NAMES` again for the waiting deliveries among `rows` that release 0.1.0 changed."""
+    """Write the columns `WAIT_NAMES` again for the waiting deliveries among `rows` that an old release changed."""
     changes = []
     for row in (DeliveryRow(*columns) for columns in rows):
         try:
             is_current = row.checksum == _compute_checksum(row.last_reply) and bool(row.holds) == (row.state == HELD)
-            if not is_current and row.state in OPEN_STATES:
+            if row.state in OPEN_STATES and (not is_current or _is_uncounted(row)):
                 changes.append((*encode_wait(decode_wait(row)), row.queue_id, row.copy))
         except UNREADABLE:  # counted and logged when it is claimed
             continue
     if changes:
         connection.executemany(f"UPDATE delivery SET {SET_WAIT} WHERE queue_id = ? AND copy = ?", changes)
+
+
+def _is_uncounted(row: DeliveryRow) -> bool:
+    """Return True for a delivery that a store has refused, which releases up to 0.7.0 do not mark as stuck."""
+    return not row.stuck and Holder.SINK in row.holds and bool(decode_wait(row).stuck)
 
 
 def _clean(text: str) -> str:

@@ -31,6 +31,7 @@ from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.core.receive.listeners.listener_socket import MESH, ListenerSocket, Session
 from smtp_edge.core.receive.policy.access_rules import AccessRules
+from smtp_edge.core.receive.policy.name_lookups import NameLookups
 from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.auth import PasswordCheck
@@ -80,6 +81,7 @@ class SharedListenerOptions:
     """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
     on_refusal: OnRefusal = lambda _refused: None
     own_refusals: OwnRefusals = field(default_factory=OwnRefusals)
+    name_lookups: NameLookups = field(default_factory=NameLookups)
     protocols: Protocols = field(default_factory=dict)
     canary_address: str = ""
 
@@ -152,6 +154,7 @@ class Listener(ListenerSocket):
             check_rate=self.check_rate,
             on_refusal=shared.on_refusal,
             own_refusals=shared.own_refusals,
+            name_lookups=shared.name_lookups,
             other_session=None if settings.protocol == "smtp" else shared.protocols[settings.protocol](settings),
         )
         return PreparedListener(

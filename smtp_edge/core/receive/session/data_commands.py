@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Coroutine
+from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
@@ -24,6 +25,7 @@ from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DataReader
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import TOO_LARGE, Edit, MailDataWriter, mend_only
+from smtp_edge.core.receive.session.client_name import ClientName
 from smtp_edge.core.receive.session.options import Acceptor
 from smtp_edge.core.receive.session.protocol import OK, InboundTransaction, ProtocolState
 from smtp_edge.envelope import BodyType, Client, MailData, ReceivedMessage
@@ -84,6 +86,7 @@ class DataReceiver:
 
         None if no sink takes part in sessions.
         """
+        self.client_name = ClientName(state)
         self.message: IncomingMessage | None = None
         self._source: DataReader | Chunk | None = None
         self.in_data = False
@@ -210,7 +213,7 @@ class DataReceiver:
     def _end_of_data(self, message: IncomingMessage, data: MailData | Reply | None) -> Answer:
         """Return the next step for a message whose last byte has arrived: refuse it, ask the sinks, or queue it.
 
-        `data` is None at first. If the message is in a spool file, this is called again once the file is durable.
+        `data` is None at first. This is called again once a spool file is durable, or the client's name is known.
         """
         self.complete = True
         data = data or message.writer.finish()
@@ -220,9 +223,17 @@ class DataReceiver:
             return data
         message.size_bytes = data.size_bytes
         received = self._state.build_message(message.transaction, data, time.monotonic() - message.began)
+        if received.stranger:
+            if self.client_name.is_awaited():
+                return self._await_name(message, data)
+            received = replace(received, client=self.client_name.add_to(received.client))
         if self.hooks is not None and not message.transaction.is_canary and self.hooks.concerns(received):
             return self.hooks.data(received, self._acceptor.spool)
         return received
+
+    async def _await_name(self, message: IncomingMessage, data: MailData) -> Answer:
+        await self.client_name.wait()
+        return self._end_of_data(message, data)
 
     async def _finish_file(self, message: IncomingMessage) -> Answer:
         return self._end_of_data(message, await message.writer.finish_file())

@@ -18,6 +18,7 @@ from smtp_edge.config.values.networks import Networks
 from smtp_edge.core.receive.data.writer import MailDataOptions
 from smtp_edge.core.receive.policy.access_rules import AccessRules
 from smtp_edge.core.receive.policy.client_limits import ClientEvent
+from smtp_edge.core.receive.policy.name_lookups import NameLookups
 from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.session.completion import Completion
@@ -106,6 +107,7 @@ class SessionOptions:
     They differ in `settings`, `limits`, `mail_data` and `completion`.
     """
     own_refusals: OwnRefusals = field(default_factory=OwnRefusals)
+    name_lookups: NameLookups = field(default_factory=NameLookups)
     has_logged_in: Callable[[str], bool] = lambda _address: False
     """Returns True if a user has recently logged in from an address."""
 

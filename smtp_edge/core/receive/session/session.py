@@ -45,7 +45,7 @@ from smtp_edge.core.receive.session import auth
 from smtp_edge.core.receive.session.command_parser import decode_line, decode_loosely
 from smtp_edge.core.receive.session.data_commands import Answer, DataReceiver
 from smtp_edge.core.receive.session.options import Acceptor, SessionOptions
-from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, BYE, UNKNOWN_VERB, ProtocolState
+from smtp_edge.core.receive.session.protocol import BAD_SEQUENCE, BYE, SENDER_OK, UNKNOWN_VERB, ProtocolState
 from smtp_edge.core.receive.session.proxy_protocol import ProxiedClient
 from smtp_edge.core.receive.session.refusal_log import describe_refusal, log_refusal
 from smtp_edge.core.receive.session.sinks import SessionSinks
@@ -216,7 +216,7 @@ class SmtpSession(SMTP):
             self._verbs[KEYWORD.encode()] = self._begin_stream
         try:
             if options.sinks is not None and (options.sinks.has_session_hooks or options.sinks.verbs):
-                self._sinks = SessionSinks(options.sinks, self.state, self._demand_turn)
+                self._sinks = SessionSinks(options.sinks, self.state, self.receiver.client_name, self._demand_turn)
                 self.receiver.hooks = self._sinks.hooks
                 self._verbs |= self._sinks.take_verbs()
             greeting = self._greet()
@@ -421,6 +421,8 @@ class SmtpSession(SMTP):
         if reply is BYE:
             self._end(BYE)
             return None
+        if reply is SENDER_OK:
+            self.receiver.client_name.begin()
         if self._sinks is not None and self._sinks.may_refuse(verb, reply):
             return self._sinks.review(verb, reply)
         return reply
@@ -608,6 +610,8 @@ class SmtpSession(SMTP):
         if self.options.peer_of is not None:
             self._identify_peer(self.options.peer_of)
         greeting = self.state.greeting()
+        if self.options.login is None:  # otherwise only MAIL shows whether the client may relay
+            self.receiver.client_name.begin()
         if self._sinks is not None or self.options.limits.greeting_delay_s:
             return self._delay_greeting(greeting)
         self._greeted = True

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 
 from smtp_edge.core.receive.policy.access_rules import at_greeting
+from smtp_edge.core.receive.session.client_name import ClientName
 from smtp_edge.core.receive.session.protocol import UNKNOWN_VERB, ProtocolState
 from smtp_edge.reply import Goodbye, Reply
 from smtp_edge.sinks.api import Become, Command, Verb
@@ -23,12 +24,15 @@ class SessionSinks:
     `demand_turn` raises Goodbye if the client has sent something before it read the reply to the named command.
     """
 
-    def __init__(self, chain: SinkChain, state: ProtocolState, demand_turn: Callable[[str], None]) -> None:
+    def __init__(
+        self, chain: SinkChain, state: ProtocolState, client_name: ClientName, demand_turn: Callable[[str], None]
+    ) -> None:
         mesh = state.options.mesh
         self.hooks = SessionHooks(chain) if chain.has_session_hooks and not mesh else None
         """The object through which the sinks are asked about each SMTP command; None if no sink wants to be asked."""
         self._commands = Commands(chain, peers=mesh) if chain.verbs else None
         self._state = state
+        self._client_name = client_name
         self._demand_turn = demand_turn
 
     async def close(self) -> None:
@@ -67,6 +71,9 @@ class SessionSinks:
         hooks = self.hooks
         assert hooks is not None
         client = state.described_client
+        if state.transaction is not None:  # before MAIL, the client may still log in
+            await self._client_name.wait()
+            client = self._client_name.add_to(client)
         if verb == b"MAIL":
             refusal = await hooks.mail(client, state.envelope)
             withdraw = state.withdraw_mail

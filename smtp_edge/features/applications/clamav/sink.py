@@ -22,7 +22,7 @@ from smtp_edge.sinks.message.fields import make_field
 log = structlog.get_logger()
 
 STREAM_BYTES_MAX = 100 * 1024 * 1024
-"""The default size limit for scanning, which is clamd's StreamMaxLength in Debian."""
+"""The default size limit for scanning, which is the StreamMaxLength that the manual asks for."""
 CHECK_S = 3.0
 """The timeout of the test scan that shows whether clamd reports content that it could not scan completely."""
 _OPAQUE = ("multipart/encrypted", "application/pgp-encrypted")
@@ -55,6 +55,7 @@ class ClamAV(Sink):
         self.always_needs_server = True
         self._infected = infected
         self._unscanned = unscanned
+        self.quarantines = "quarantine" in (infected, unscanned)
         self._header = header
         self._stream_bytes_max = stream_bytes_max
         self.owns = (header,)
@@ -112,7 +113,7 @@ class ClamAV(Sink):
             return Discard()
         if self._infected == "quarantine":
             return Quarantine(f"malware: {name}")
-        return Reject("the message contains malware", 550, "5.7.1")
+        return Reject(f"the message contains malware: {name}", 550, "5.7.1")
 
     def _judge_unscanned(self, why: str) -> Verdict | None:
         match self._unscanned:

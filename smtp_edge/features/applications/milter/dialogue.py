@@ -102,7 +102,7 @@ STAGES: Mapping[MilterCommand, MilterStage] = {
     MilterCommand.END: MilterStage.END,
 }
 USUAL: Mapping[MilterStage, tuple[str, ...]] = {
-    MilterStage.CONNECT: ("j", "daemon_name", "daemon_addr", "v", "_"),
+    MilterStage.CONNECT: ("j", "daemon_name", "daemon_addr", "v", "_", "client_resolve"),
     MilterStage.HELO: ("tls_version", "cipher"),
     MilterStage.MAIL: ("i", "auth_type", "auth_authen", "mail_addr", "mail_host", "mail_mailer"),
     MilterStage.RCPT: ("i", "rcpt_addr", "rcpt_host", "rcpt_mailer"),
@@ -112,7 +112,8 @@ USUAL: Mapping[MilterStage, tuple[str, ...]] = {
 }
 """The names of the macros that a milter gets at each stage unless it asks for others.
 
-These are Postfix's defaults, without the macros whose values a sink cannot know.
+These are Postfix's defaults, without the macros whose values a sink cannot know. `client_resolve` is added, because
+nothing else tells a failed look-up from a missing name.
 """
 
 

@@ -21,7 +21,7 @@ from smtp_edge.features.applications.milter.wire import (
 from smtp_edge.sinks.api import Message, ProtectedError, Signed
 from smtp_edge.sinks.message.fields import Field, make_field
 from smtp_edge.sinks.message.mime import media_type_of
-from smtp_edge.sinks.message.protection import detect_type
+from smtp_edge.sinks.message.protection import Mark, Protection, detect_type
 
 OWN_TRACE = Field(b"")
 """A placeholder for this node's Received header, which will later be added above all other fields.
@@ -45,17 +45,27 @@ def apply_changes(message: Message, changes: Sequence[Modification], *, leading_
             raise MilterError(f"a change cannot be made: {error}") from None
 
 
-async def apply_body(message: Message, chunks: Iterable[bytes], signed: Signed | None) -> None:
+async def apply_body(message: Message, chunks: Iterable[bytes], setting: str) -> None:
     """Replace the message's body with the one that a milter sent. Call this after `apply_changes`.
 
-    Raises ProtectedError if the message is encrypted, or is signed and `signed` does not permit the change. The partly
-    changed message must then not be used.
+    Raises ProtectedError if the message is encrypted, or is signed and the sink's `setting` for that does not permit
+    the change. The partly changed message must then not be used.
     """
     protection = await message.inspect()
+    signed = _choose_treatment(protection, setting) if protection.signed else None
     kept = detect_type(media_type_of(message.fields))
-    if signed is Signed.STRIP and kept.signed:
+    if setting == "strip" and kept.signed:
         raise ProtectedError(f"the filter has left a header of what is {kept}: what was signed cannot be told apart")
-    await message.replace_body(chunks, signed=signed if protection.signed else None, reason="body changed by a filter")
+    await message.replace_body(chunks, signed=signed, reason="body changed by a filter")
+
+
+def _choose_treatment(protection: Protection, setting: str) -> Signed:
+    """Return what becomes of the signatures of a body that is replaced. Raises ProtectedError if it must stay."""
+    if setting == "auto" and protection.signatures <= {Mark.DKIM, Mark.ARC}:
+        return Signed.ANNOTATE
+    if setting in ("auto", "refuse"):
+        raise ProtectedError(f'the message is {protection}: to allow the change, set signed = "annotate" in `with`')
+    return Signed(setting)
 
 
 def _readdress(message: Message, change: Modification) -> None:

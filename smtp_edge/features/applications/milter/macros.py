@@ -5,7 +5,7 @@ Macros are named values that describe the SMTP session, such as `client_addr`. T
 
 from __future__ import annotations
 
-from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
+from smtp_edge.envelope import BodyType, Client, Envelope, NameLookup, Recipient
 
 
 def known_macros(client: Client, envelope: Envelope, message_id: str, hostname: str, version: str) -> dict[str, str]:
@@ -24,13 +24,23 @@ def known_macros(client: Client, envelope: Envelope, message_id: str, hostname: 
         "client_addr": f"IPv6:{client.address}" if ":" in client.address else client.address,
         "client_name": client.name or "unknown",
         "client_port": str(client.port),
-        "client_ptr": client.name or "unknown",
+        "client_ptr": client.name or client.reverse_name or "unknown",
+        "client_resolve": _describe_lookup(client),
         "auth_authen": client.user,
         "auth_type": "PLAIN" if client.user else "",  # filters only check that it is set
         "mail_addr": envelope.sender,
         "mail_host": envelope.sender.rpartition("@")[2],
         "mail_mailer": "smtp",
     }
+
+
+def _describe_lookup(client: Client) -> str:
+    """Return Sendmail's word for the result of looking up a client's name, or an empty string if that was skipped."""
+    if client.name:
+        return "OK"
+    if client.name_lookup is NameLookup.ANSWERED:
+        return "FORGED" if client.reverse_name else "FAIL"
+    return "TEMP" if client.name_lookup is NameLookup.FAILED else ""
 
 
 def recipient_macros(recipient: Recipient) -> dict[str, str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+from smtp_edge.base.dns.client_names import is_hostname
 from smtp_edge.config.values.networks import parse_address
-from smtp_edge.features.applications.restrictions.names import is_hostname
 
 ERROR_PREFIX = "127.255.255."
 """The start of the addresses with which lists report a problem with the query, such as an exceeded quota."""

@@ -21,6 +21,7 @@ from typing import assert_never
 import structlog
 
 from router.addresses import canonical_domain, fold_text, split_address
+from smtp_edge.base.dns.client_names import ClientNames, is_hostname
 from smtp_edge.base.tables.match_list import list_domain_keys
 from smtp_edge.config.values.networks import parse_address
 from smtp_edge.features.applications.actions import (
@@ -40,7 +41,7 @@ from smtp_edge.features.applications.restrictions.lists import (
     Restriction,
     parse_result,
 )
-from smtp_edge.features.applications.restrictions.lookups import ClientNames, DomainKind, Resolver
+from smtp_edge.features.applications.restrictions.lookups import DomainKind, Resolver
 from smtp_edge.features.applications.restrictions.policy import PolicyService
 from smtp_edge.sinks.api import Accept, Client, MatchList, Reject, ServerOut, Tables, TempFail, find_address
 
@@ -244,13 +245,13 @@ class Evaluation:
         if helo.startswith("["):
             return self._refuse("invalid_hostname", "5.5.2", "helo", "invalid ip address")
         if "invalid" in word:
-            valid = names.is_hostname(helo) or parse_address(helo) is not None
+            valid = is_hostname(helo) or parse_address(helo) is not None
             return None if valid else self._refuse("invalid_hostname", "5.5.2", "helo", "Invalid name")
         if "fqdn" in word:
             valid = names.is_qualified(helo)
             return None if valid else self._refuse("non_fqdn", "5.5.2", "helo", "need fully-qualified hostname")
         try:
-            if names.is_hostname(helo) and await self._resolver.classify(helo) is not DomainKind.UNKNOWN:
+            if is_hostname(helo) and await self._resolver.classify(helo) is not DomainKind.UNKNOWN:
                 return None
         except ServerOut as failure:
             self._defer_for_dns(failure, "4.7.1", "helo")
@@ -445,7 +446,7 @@ class Evaluation:
                 raise ServerOut("the client's name")
         else:
             name = self._request.client.helo if subject == "helo" else split_address(self._get_address(subject))[2]
-        return canonical_domain(name) if names.is_hostname(canonical_domain(name)) else ""
+        return canonical_domain(name) if is_hostname(canonical_domain(name)) else ""
 
     async def _find_name(self, subject: str) -> str:
         """Return the client's verified name for the subject `client`, and otherwise the name in its PTR record."""
@@ -457,7 +458,7 @@ class Evaluation:
         client = self._request.client
         transaction = self._transaction
         if transaction.names is None:
-            given = ClientNames(client.name, client.name) if client.name else None  # by a trusted proxy, with XCLIENT
+            given = ClientNames(client.name, client.name) if client.name else None  # by the listener, or by XCLIENT
             transaction.names = given or await self._resolver.find_names(client.address)
         return transaction.names
 

@@ -6,19 +6,15 @@ import contextlib
 import enum
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from smtp_edge.base.dns.answer import LookupFailed, MxRecord, Records
 from smtp_edge.base.dns.client import PROBE_S, TIMEOUT_S, parse_name
+from smtp_edge.base.dns.client_names import ClientNames, find_names
 from smtp_edge.base.runtime.outside_server import find_server
 from smtp_edge.config.values.networks import parse_address
 from smtp_edge.features.applications.restrictions.dns_lists import DnsList
-from smtp_edge.features.applications.restrictions.names import is_hostname
 from smtp_edge.features.applications.sink_dns import SinkDns
 from smtp_edge.sinks.api import OutsideServer, ServerOut
-
-NAMES_MAX = 3
-"""Most PTR names of a client whose addresses are looked up."""
 
 
 class DomainKind(enum.Enum):
@@ -28,18 +24,6 @@ class DomainKind(enum.Enum):
     UNKNOWN = enum.auto()
     NULL_MX = enum.auto()
     """The domain declares that it takes no mail (RFC 7505)."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClientNames:
-    """The host names of a client. Each is empty if there is none."""
-
-    reverse: str = ""
-    """The name in the PTR record, which the owner of the address can choose freely."""
-    verified: str = ""
-    """A name in a PTR record that also has the client's address."""
-    failed: bool = False
-    """True if a query has failed, so that an empty name may exist after all."""
 
 
 class Resolver(SinkDns):
@@ -91,14 +75,4 @@ class Resolver(SinkDns):
             return ClientNames()
         if not self.servers and str(parsed) in ("127.0.0.1", "::1"):  # they are in /etc/hosts, not in the DNS
             return ClientNames("localhost", "localhost")
-        reverse = ""
-        try:
-            pointers = map(str, await self.ask(parsed.reverse_pointer, "PTR"))
-            for name in sorted(name.rstrip(".").lower() for name in pointers if is_hostname(name))[:NAMES_MAX]:
-                reverse = reverse or name
-                records = await self.ask(name, "A" if parsed.version == 4 else "AAAA")
-                if any(parse_address(str(record)) == parsed for record in records):
-                    return ClientNames(name, name)
-        except ServerOut:
-            return ClientNames(reverse, failed=True)
-        return ClientNames(reverse)
+        return await find_names(self.client, parsed)

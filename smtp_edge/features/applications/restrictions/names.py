@@ -2,22 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
 from router.addresses import split_address, unquote
-from smtp_edge.base.smtp.address import DOMAIN_BYTES_MAX
+from smtp_edge.base.dns.client_names import is_hostname
 from smtp_edge.base.tables.address_keys import list_address_keys, split_extension
 from smtp_edge.base.tables.match_list import list_domain_keys
 from smtp_edge.config.values.networks import parse_address
-
-_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
-
-
-def is_hostname(name: str) -> bool:
-    """Return True for a well-formed host name, which may have underscores and a final dot, but not only digits."""
-    labels = name.removesuffix(".").split(".")
-    well_formed = len(name.removesuffix(".")) <= DOMAIN_BYTES_MAX and all(map(_LABEL.fullmatch, labels))
-    return well_formed and not all(map(str.isdigit, labels))
 
 
 def is_qualified(name: str) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from smtp_edge.base.runtime.outside_server import blame_refusal
 from smtp_edge.base.tables.file import list_watched
-from smtp_edge.features.applications.actions import LOOKUP_FAILED, Refusal
+from smtp_edge.features.applications.actions import LOOKUP_FAILED, Refusal, has_hold
 from smtp_edge.features.applications.restrictions.evaluation import CODES, Evaluation, Request, Setup, Transaction
 from smtp_edge.features.applications.restrictions.lists import Restriction, check_class_name, parse_list
 from smtp_edge.features.applications.restrictions.lookups import Resolver
@@ -110,6 +110,7 @@ class Restrictions(Sink):
         steps = [restriction for restrictions in lists for restriction in restrictions]
         tables = [step.argument for step in steps if isinstance(step.argument, Tables)]
         self.watched_files = list_watched(self._setup.networks, self._setup.domains, self._setup.sender_logins, *tables)
+        self.quarantines = has_hold(*tables)
         self.outside_servers = [step.argument.server for step in steps if isinstance(step.argument, PolicyService)]
         for server in self.outside_servers:
             server.timeout_s = policy_timeout_s

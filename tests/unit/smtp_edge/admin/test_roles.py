@@ -11,8 +11,12 @@ import pytest
 
 from gossip.pki.identity import Authority, Identity
 from smtp_edge.admin.client.answers import CallError
-from smtp_edge.admin.client.connection import READER_HEADER, USER_HEADER
+from smtp_edge.admin.client.connection import MAIL_READER_HEADER, READER_HEADER, USER_HEADER
+from smtp_edge.admin.server.forwarding import ForwardingService
 from smtp_edge.admin.server.roles import USER_MAX, ListenerRoles, NotAllowedError, PeerRoles
+from smtp_edge.config.settings import AdminSettings
+from smtp_edge.control.orders.rights import refuse_mail
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
 AUTHORITY = Authority.create("test", at=AT)
@@ -122,3 +126,44 @@ def test_each_condition_alone_keeps_a_peer_from_making_changes(
     roles = PeerRoles(build_node(operators=["caller"], peers=peers, known=known))
     with pytest.raises(NotAllowedError, match=words):
         roles.demand_operator(build_call(CALLER, *metadata))
+
+
+SHOWS_MAIL = AdminSettings(operators=("caller",), mail_readers=("caller",), peers="change", peers_read_mail=True)
+
+
+@pytest.mark.parametrize(
+    ("listen", "entry", "holder", "refusal"),
+    [
+        ("unix:admin.sock", AdminSettings(), SHOWS_MAIL, ""),
+        ("unix:admin.sock", SHOWS_MAIL, AdminSettings(peers="change"), "admin.peers_read_mail"),
+        ("unix:admin.sock", SHOWS_MAIL, AdminSettings(peers="read", peers_read_mail=True), 'admin.peers = "change"'),
+        ("127.0.0.1:7950", SHOWS_MAIL, SHOWS_MAIL, "at the socket"),
+        (NETWORK, SHOWS_MAIL, SHOWS_MAIL, ""),
+        (NETWORK, AdminSettings(operators=("caller",)), SHOWS_MAIL, "admin.mail_readers"),
+        (NETWORK, AdminSettings(mail_readers=("caller",)), SHOWS_MAIL, "admin.mail_readers"),
+    ],
+)
+async def test_reading_mail_through_another_node_needs_the_right_at_both(listen, entry, holder, refusal):
+    first = build_node()
+    first.settings.admin = entry
+    second = build_node(known=[OWN.node_id])
+    second.settings.admin = holder
+
+    async def forward(_request, metadata):
+        return PeerRoles(second).demand_operator(build_call(OWN, *metadata), refuse_mail)
+
+    service = ForwardingService(SimpleNamespace(forward=forward), ListenerRoles(first, listen))
+    call = service.Forward(pb.ForwardRequest(method="ReadMessage"), build_call(CALLER, (MAIL_READER_HEADER, "1")))
+    if refusal:
+        with pytest.raises(NotAllowedError, match=refusal):
+            await call
+    else:
+        assert (await call).endswith(" at own")
+
+
+@pytest.mark.parametrize(("known", "header"), [([CALLER.node_id], USER_HEADER), ([], MAIL_READER_HEADER)])
+def test_neither_an_earlier_release_nor_a_program_reads_mail_at_the_gossip_port(known, header):
+    node = build_node(known=known)
+    node.settings.admin = SHOWS_MAIL
+    with pytest.raises(NotAllowedError, match="shows mail only"):
+        PeerRoles(node).demand_operator(build_call(CALLER, (header, "1")), refuse_mail)

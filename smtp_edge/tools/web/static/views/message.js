@@ -1,11 +1,12 @@
 // One message: its envelope, why it waits, and its timeline over all relays.
 
-import { get } from "../api.js";
+import { get, redraw } from "../api.js";
 import { changeQueue, changeSender } from "../dialogs.js";
 import { h } from "../dom.js";
 import { count, sentence, size, time } from "../format.js";
+import { showPreview } from "../preview.js";
 import {
-  button, card, deliveryBadge, detail, empty, facts, link, moment, prose, table, toneOf,
+  button, card, deliveryBadge, detail, empty, facts, link, moment, notice, prose, table, toneOf,
 } from "../widgets.js";
 import { describePath, lastWords, showOutcome, showStatus } from "./search.js";
 
@@ -23,7 +24,7 @@ const EVENTS = {
   "complained (unverified)": ["Complaint (unverified)", "after"],
 };
 
-export function show({ cluster, query, data }) {
+export function show({ cluster, query, data, memory }) {
   if (!data) return null;
   const [message] = data.messages;
   if (!message) {
@@ -33,6 +34,7 @@ export function show({ cluster, query, data }) {
   return [
     showEnvelope(cluster, message),
     data.waits.map(why => h("div", { key: why.queue_id }, showWait(cluster, why))),
+    data.waits.length > 0 && showContent(data.waits[0], memory),
     showOutcomes(message),
     card("Timeline", describePath(message), h("ol.timeline", message.timeline.map(showEvent))),
   ];
@@ -74,6 +76,20 @@ function showWait(cluster, why) {
         ["Needs", need => prose(need.need), "text"],
       ]))),
     why.deliveries_omitted > 0 && h("footer", `Not shown: ${count(why.deliveries_omitted, "more delivery", "more deliveries")}.`));
+}
+
+/** Offer the content of a waiting message. It is fetched only on request, because each reading is logged. */
+function showContent(why, memory) {
+  if (memory.preview) return showPreview(memory.preview);
+  const read = async () => {
+    const outcome = await get("content", { node: why.node_name, id: why.queue_id }).then(
+      preview => ({ preview }),
+      error => ({ refusal: error.message }));
+    Object.assign(memory, outcome);
+    redraw();
+  };
+  return card("Content", ["Each reading is logged.", button("Read the message", read)],
+    memory.refusal && h("div.padded", { role: "alert" }, notice("bad", sentence(memory.refusal))));
 }
 
 /** List what has become of each group of recipients, unless they all had one fate. */

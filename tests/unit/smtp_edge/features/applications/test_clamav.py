@@ -67,7 +67,7 @@ async def test_clean_mail_is_marked_and_foreign_status_fields_are_removed() -> N
 @pytest.mark.parametrize(
     ("infected", "outcome"),
     [
-        ("reject", Outcome("550 5.7.1 the message contains malware")),
+        ("reject", Outcome("550 5.7.1 the message contains malware: Eicar-Test")),
         ("discard", Outcome("250 2.0.0 Ok")),
     ],
 )
@@ -196,4 +196,6 @@ async def test_every_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch)
                 return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", where) for where in wheres]
 
             monkeypatch.setattr(socket, "getaddrinfo", resolve)
-            assert (await ask(ClamAV("clamd.test:3310"), MAIL)).reply == "550 5.7.1 the message contains malware"
+            assert (
+                await ask(ClamAV("clamd.test:3310"), MAIL)
+            ).reply == "550 5.7.1 the message contains malware: Eicar-Test"

@@ -161,7 +161,8 @@ async def test_a_hook_replaces_the_body(hook: Hook) -> None:
     hook.answer = {"action": "accept", "modifications": [{"type": "replaceContents", "value": "Grüße\n"}]}
     assert (await hook.judge()).content == MAIL.partition(b".dot")[0] + "Grüße\r\n".encode()
     signed = b"DKIM-Signature: v=1; h=from; b=x\r\n" + MAIL
-    assert (await hook.judge(signed)).reply.startswith("451")
+    assert (await hook.judge(signed)).content.startswith(b"X-smtpmesh-Modified")
+    assert (await hook.judge(signed, signed="refuse")).reply.startswith("451")
     assert (await hook.judge(signed, signed="strip")).content.endswith("Grüße\r\n".encode())
 
 

@@ -6,7 +6,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from smtp_edge.cli import cli
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import ListenerSettings, Settings
 from smtp_edge.config.values.section import list_keys
@@ -163,3 +165,13 @@ def test_an_unset_variable_is_named_if_the_file_cannot_be_checked_without_it(tmp
 )
 def test_a_new_node_allows_other_nodes_what_the_existing_one_allows(tmp_path: Path, admin: str, peers: str) -> None:
     assert load(inherit_from(tmp_path, admin + EXITS))[0].admin.peers == peers
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+def test_a_new_node_shows_mail_to_others_only_if_its_parent_does(tmp_path, has_key):
+    CliRunner().invoke(cli, ["init", str(tmp_path / "a")])
+    parent = tmp_path / "a" / "node.toml"
+    if not has_key:
+        parent.write_text(parent.read_text().replace("peers_read_mail = true", ""))
+    CliRunner().invoke(cli, ["init", str(tmp_path / "b"), "--from", str(tmp_path / "a")])
+    assert ("peers_read_mail = true" in (tmp_path / "b" / "node.toml").read_text()) is has_key

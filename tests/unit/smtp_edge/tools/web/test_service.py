@@ -32,11 +32,16 @@ def log_in(user: str, password: str = "größe", **headers: str) -> dict[str, st
 
 @pytest.fixture
 async def proxy(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ClientSession]:
-    """Provide a client that sends requests as the proxy does. Ann may read, and Sue is an operator."""
+    """Provide a client that sends requests as the proxy does. Ann may read, and Sue and Tom are operators."""
     monkeypatch.setattr(access, "FAILURES_PER_CLIENT", 2)
     monkeypatch.setattr("smtp_edge.tools.web.live.SAMPLE_S", 0.05)
-    (tmp_path / "users").write_text(f"ann:{HASH}\nsue:{HASH}\n")
-    settings = ConsoleSettings(url=f"{ORIGIN}:443/console/", users_file=tmp_path / "users", operators=("sue",))
+    (tmp_path / "users").write_text(f"ann:{HASH}\nsue:{HASH}\ntom:{HASH}\n")
+    settings = ConsoleSettings(
+        url=f"{ORIGIN}:443/console/",
+        users_file=tmp_path / "users",
+        operators=("sue", "tom"),
+        mail_readers=("ann", "tom"),
+    )
     with Cluster([Entry(served.address)]) as cluster:
         application = build_application(LivePage(Nodes(cluster)), access.LoginGate(settings, read_only=False))
         runner = web.AppRunner(application, shutdown_timeout=0.1)
@@ -79,6 +84,15 @@ async def test_only_an_operator_at_the_consoles_own_page_changes_things(
     async with proxy.post("/console/call/DrainNode", json=DRAIN, headers=log_in(user, Origin=origin)) as answer:
         assert answer.status == status
     assert bool(served.view.overrides.draining) == (status == 200)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("user", "text"), [("ann", "console.operators"), ("sue", "console.mail_readers"), ("tom", "is not in the queue")]
+)
+async def test_only_an_operator_who_is_a_mail_reader_gets_to_ask_for_content(proxy, user, text):
+    async with proxy.get("/console/content?node=relay-a&id=none", headers=log_in(user)) as answer:
+        assert text in await answer.text()
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ import pytest
 from smtp_edge import __version__
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
+from smtp_edge.control.failing_sinks import find_failing_sinks
 from smtp_edge.envelope import Client
 from smtp_edge.features.applications.milter.connection import parse_address
 from smtp_edge.features.applications.milter.sink import Milter
@@ -93,7 +94,7 @@ async def test_a_filter_gets_every_step_in_order() -> None:
         b"O\0\0\0\x06\0\0\x01\x7f\0\x1f\xff\xff",
         b"DCj\0relay.test\0{daemon_name}\0in\0{daemon_addr}\x002001:db8::25\0"
         + version
-        + b"_\0a.example.net [2001:db8::1]\0",
+        + b"_\0a.example.net [2001:db8::1]\0{client_resolve}\0OK\0",
         b"Ca.example.net\x006\x12\x672001:db8::1\0",
         b"Hhelo.test\0",
         b"DMi\0" + name + b"\0{auth_type}\0PLAIN\0{auth_authen}\0ann\0{mail_addr}\0s@y.test\0"
@@ -214,6 +215,7 @@ async def test_a_large_new_body_is_whole() -> None:
         (SMIME, "strip", (), ""),
         (SMIME, "strip", (packet(b"m", b"\0\0\0\1Content-Type\0text/plain\0"),), "Content-Type: text/plain||new"),
         (ENCRYPTED, "strip", (), ""),
+        (ENCRYPTED, "auto", (), ""),
     ],
 )  # fmt: skip
 async def test_the_body_of_protected_mail_is_replaced_as_the_settings_say(
@@ -289,7 +291,7 @@ def test_addresses_are_as_filters_and_postfix_have_them(text: str, address: obje
         *(({"address": text}, "address") for text in ("", "inet:8891", "unix:x", "inet:0@x", "inet:65536@x", "/x")),
         ({"address": "unix:/x", "owns": ["a b"]}, "a b"),
         ({"address": "unix:/x", "owns": "X-Spam"}, "must be a list"),
-        ({"address": "unix:/x", "signed": "yes"}, "signed: must be one of 'refuse', 'strip', 'annotate' or"),
+        ({"address": "unix:/x", "signed": "yes"}, "signed: must be one of 'auto', 'refuse', 'strip',"),
         ({"adress": "unix:/x"}, "did you mean address"),
     ],
 )
@@ -303,3 +305,24 @@ def test_the_milter_sink_is_loaded_by_name_and_may_sign() -> None:
     (binding,) = load_bindings([parse_section(SinkSettings, settings)])
     assert isinstance(binding.sink, Sink)
     assert binding.sink.signs
+
+
+@pytest.mark.parametrize(
+    ("header", "settings", "is_replaced"),
+    [
+        (b"DKIM-Signature: v=1\r\nARC-Seal: i=1\r\n", {}, True),
+        (b"DKIM-Signature: v=1\r\n", {"signed": "refuse"}, False),
+        (b"DKIM-Signature: v=1\r\n\r\n-----BEGIN PGP SIGNED MESSAGE-----\r\n", {}, False),
+        (b"Content-Type: application/pkcs7-mime; smime-type=signed-data\r\n", {}, False),
+    ],
+)
+async def test_by_default_only_dkim_and_arc_give_way_and_one_refusal_is_a_finding(header, settings, is_replaced):
+    async with filter_of({b"E": [packet(b"b", b"new\r\n"), packet(b"c")]}) as (_, address):
+        binding = Binding("spam", Milter(address, **settings))
+        binding.sink.node = Node()
+        outcome = await ask([binding], header + b"\r\nold\r\n")
+        await ask([binding], b"Subject: unsigned\r\n\r\nold\r\n")
+    now = asyncio.get_running_loop().time()
+    assert outcome.content.startswith(b"X-smtpmesh-Modified: body changed by a filter") is is_replaced
+    assert any('signed = "annotate"' in item.text for item in find_failing_sinks([binding], now)) is not is_replaced
+    assert not list(find_failing_sinks([binding], now + 7201))

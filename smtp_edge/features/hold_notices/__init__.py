@@ -1,0 +1,1 @@
+"""Tells the mailbox `queue.hold_notices_to` of the mail that sinks hold. Manual: docs/operations.md."""

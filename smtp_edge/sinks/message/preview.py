@@ -1,0 +1,154 @@
+"""Reduces a message to what a person needs to judge it: its header, its text, and the names of its attachments.
+
+The message is streamed, and any bytes give a result. All of the result is text without control characters. HTML is
+never interpreted: if a message has no plain text, its HTML source takes that place.
+"""
+
+from __future__ import annotations
+
+import binascii
+import codecs
+import contextlib
+import itertools
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from smtp_edge.base.smtp.mime_parameters import SLOW_CODECS, find_keyword, parse_media_type
+from smtp_edge.base.smtp.subject import decode_text
+from smtp_edge.base.smtp.views import split_pieces
+from smtp_edge.reply import CONTROL_CHARACTERS
+from smtp_edge.sinks.message.fields import Field, split_header
+from smtp_edge.sinks.message.mime import MultipartPiece, PieceKind, Walker, find_value, media_type_of
+
+HEADER_BYTES_MAX = 256 * 1024
+"""The rest of a longer header is taken for the body."""
+TEXT_BYTES_MAX = 256 * 1024
+"""Most encoded bytes that are kept of each type of text."""
+PARTS_MAX = 200
+TEXT_TYPES = ("text/plain", "text/html")
+"""The types that can be the text of a message, the preferred one first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """A message as text. `header` is as written, and the other fields are decoded."""
+
+    header: str
+    author: str
+    subject: str
+    text: str
+    attachments: list[str]
+    """The name and media type of each part that is not text."""
+    is_cut: bool
+    """True if the message has more text or more parts than this shows."""
+
+
+@dataclass(slots=True)
+class _Text:
+    kind: str
+    fields: Sequence[Field]
+    encoded: bytes = b""
+
+
+def build_preview(chunks: Iterable[bytes]) -> Preview:
+    """Build the preview of a message that has no stuffed dots. Call this in a thread."""
+    pieces = (piece for chunk in chunks for piece in split_pieces(chunk))
+    start = b""
+    while len(start) < HEADER_BYTES_MAX and (piece := next(pieces, b"")):
+        start += piece
+    header = split_header(start[:HEADER_BYTES_MAX])
+    parts = _Parts()
+    is_complete = all(map(parts.add, _walk(header.fields, itertools.chain([start[header.length :]], pieces))))
+    text, is_cut = parts.choose_text()
+    return Preview(
+        header=escape_controls(start[: header.length].decode(errors="replace")).rstrip("\n"),
+        author=_decode_line(find_value(header.fields, "from")),
+        subject=_decode_line(find_value(header.fields, "subject")),
+        text=escape_controls(text),
+        attachments=parts.attachments,
+        is_cut=is_cut or not is_complete,
+    )
+
+
+def escape_controls(text: str) -> str:
+    """Return text with LF for CRLF, and with Python's escapes for surrogates and for controls other than LF and tab."""
+    escaped = CONTROL_CHARACTERS.sub(_escape, text.replace("\r\n", "\n"))
+    return escaped.encode(errors="backslashreplace").decode()
+
+
+def _escape(match: re.Match[str]) -> str:
+    return match[0] if match[0] in "\n\t" else match[0].encode("unicode_escape").decode()
+
+
+class _Parts:
+    """Collects the texts of a message, and the names of its other parts."""
+
+    def __init__(self) -> None:
+        self.attachments: list[str] = []
+        self._texts: list[_Text] = []
+        self._open: _Text | None = None
+        self._room_bytes = dict.fromkeys(TEXT_TYPES, TEXT_BYTES_MAX)
+
+    def add(self, piece: MultipartPiece) -> bool:
+        """Take the next piece of the body. Return False if it begins one part too many."""
+        if piece.kind is PieceKind.HEAD:
+            if len(self._texts) + len(self.attachments) == PARTS_MAX:
+                return False
+            self._begin(piece.fields)
+        elif piece.kind is PieceKind.BODY and (text := self._open) is not None:
+            text.encoded += piece.raw[: max(0, self._room_bytes[text.kind])]
+            self._room_bytes[text.kind] -= len(piece.raw)
+        return True
+
+    def choose_text(self) -> tuple[str, bool]:
+        """Return the parts of the preferred type as one text, and whether that is cut."""
+        for kind in TEXT_TYPES:
+            joined = "\n".join(_decode_body(text) for text in self._texts if text.kind == kind)
+            if joined.strip():
+                return joined, self._room_bytes[kind] < 0
+        return "", False
+
+    def _begin(self, fields: Sequence[Field]) -> None:
+        media_type = media_type_of(fields)
+        disposition = parse_media_type(find_value(fields, "content-disposition"))
+        name = disposition.get("filename") or media_type.get("name")
+        if name or disposition.kind == "attachment" or media_type.kind not in TEXT_TYPES:
+            self._open = None
+            self.attachments.append(_decode_line(f"{name or 'unnamed'} ({media_type.kind})"))
+        else:
+            self._open = _Text(media_type.kind, fields)
+            self._texts.append(self._open)
+
+
+def _walk(fields: tuple[Field, ...], body: Iterable[bytes]) -> Iterator[MultipartPiece]:
+    """Yield the pieces of a body. One that is not a multipart counts as a single part."""
+    media_type = media_type_of(fields)
+    if not media_type.boundary:
+        yield MultipartPiece(PieceKind.HEAD, fields=fields)
+        yield from (MultipartPiece(PieceKind.BODY, chunk) for chunk in body)
+        return
+    walker = Walker(media_type, opaque=())
+    for chunk in body:
+        yield from walker.feed(chunk)
+    yield from walker.finish()
+
+
+def _decode_line(value: str) -> str:
+    return escape_controls(" ".join(decode_text(value).split()))
+
+
+def _decode_body(text: _Text) -> str:
+    """Decode a text part, which may be cut anywhere. An unknown charset is taken for UTF-8."""
+    content = text.encoded
+    encoding = find_keyword(find_value(text.fields, "content-transfer-encoding"))
+    if encoding == "quoted-printable":
+        content = binascii.a2b_qp(content)
+    elif encoding == "base64":
+        digits = re.sub(rb"[^A-Za-z0-9+/]", b"", content)
+        content = binascii.a2b_base64((digits[:-1] if len(digits) % 4 == 1 else digits) + b"==")
+    charset = media_type_of(text.fields).get("charset")
+    with contextlib.suppress(LookupError, ValueError):
+        if codecs.lookup(charset).name not in SLOW_CODECS:
+            return content.decode(charset, "replace")
+    return content.decode(errors="replace")
