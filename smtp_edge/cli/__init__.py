@@ -19,21 +19,17 @@ from smtp_edge import __version__
 from smtp_edge.base.monitoring.error_text import ExplainedError
 
 COMMANDS = {
+    "Learn and try": {
+        "demo": "operate.run.demo",
+        "docs": "setup.docs.docs",
+        "sandbox": "develop.sandbox.sandbox",
+    },
     "Set up a node": {
         "init": "setup.provision.init",
         "import": "setup.import_postfix.import_group",
         "invite": "setup.enrollment.invite",
         "join": "setup.enrollment.join",
         "check-config": "setup.configuration.check_config",
-        "split-config": "setup.configuration.split_config",
-        "workers": "setup.provision.workers",
-        "dkim": "setup.dkim.dkim",
-        "user": "setup.user.user",
-        "hash-password": "setup.configuration.hash_password",
-        "authority": "setup.enrollment.authority",
-        "renew": "setup.provision.renew",
-        "client-certificate": "setup.provision.client_certificate",
-        "revoke": "setup.provision.revoke",
     },
     "Run it": {
         "run": "operate.run.run",
@@ -66,10 +62,18 @@ COMMANDS = {
         "send": "mail.send.send",
         "sendmail": "mail.sendmail.sendmail",
     },
-    "Learn and try": {
-        "docs": "setup.docs.docs",
-        "demo": "operate.run.demo",
-        "sandbox": "develop.sandbox.sandbox",
+    "Keys, users and files": {
+        "split-config": "setup.configuration.split_config",
+        "workers": "setup.provision.workers",
+        "dkim": "setup.dkim.dkim",
+        "user": "setup.user.user",
+        "hash-password": "setup.configuration.hash_password",
+        "authority": "setup.enrollment.authority",
+        "renew": "setup.provision.renew",
+        "client-certificate": "setup.provision.client_certificate",
+        "revoke": "setup.provision.revoke",
+    },
+    "Develop": {
         "reply": "develop.reply.reply",
         "simulate": "develop.simulate.simulate",
         "sinks": "develop.sinks.sinks_group",
@@ -80,6 +84,13 @@ COMMANDS = {
 
 A command needs no entry if it has a module of the same name. It is then listed last for the task of its folder.
 """
+FOLDERS = {
+    "Set up a node": "setup",
+    "Run it": "operate",
+    "Watch it": "watch",
+    "Work on mail": "mail",
+    "Develop": "develop",
+}
 
 LINK_NAMES = {
     "sendmail": ["sendmail"],
@@ -93,7 +104,9 @@ LINK_NAMES = {
 def list_commands(heading: str) -> dict[str, str]:
     """Return the places of all commands of a task, by name, with those in its folder that `COMMANDS` lacks."""
     places = dict(COMMANDS[heading])
-    folder = next(iter(places.values())).partition(".")[0]
+    if heading not in FOLDERS:
+        return places
+    folder = FOLDERS[heading]
     listed = {place.rpartition(".")[0] for commands in COMMANDS.values() for place in commands.values()}
     for path in sorted(Path(__file__).with_name(folder).glob("*.py")):
         # The text is searched because some modules without commands take long to import.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -10,7 +11,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from router.limits.limit import UNITS_S, Limit, parse_limit
-from smtp_edge.config.providers import API_PRESETS, PROVIDERS, Provider
+from smtp_edge.config.providers import API_PRESETS, PROVIDERS, Provider, recognise_host
 from smtp_edge.config.settings import SmartHostSettings
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import show_value
@@ -66,6 +67,21 @@ def _select_limits(provider: Provider, host: SmartHostSettings) -> tuple[Limit, 
     return tuple(limit for limit in map(parse_limit, provider.limits) if limit.period_s != overridden_s)
 
 
+def find_provider(host: SmartHostSettings) -> Provider | None:
+    """Return the provider that a smart host names by its preset, its API or its host name, or None."""
+    if host.is_api:
+        api = API_PRESETS[host.protocol]
+        provider = PROVIDERS.get(api.provider)
+        return dataclasses.replace(provider, replaces=provider.replaces + api.replaces) if provider else None
+    return PROVIDERS.get(host.provider or recognise_host(host.host))
+
+
+def refuses_null_sender(host: SmartHostSettings) -> bool:
+    """Return True if a smart host is an SMTP server that takes bounces only from the address of `dsn.author`."""
+    provider = find_provider(host)
+    return provider is not None and not (provider.takes_null_sender or host.is_api)
+
+
 def check_region(key: str, host: SmartHostSettings) -> Iterator[Problem]:
     """Check the `region` of a smart host to which its preset has been applied. `key` names the section."""
     address, regions = _get_addresses(host)
@@ -78,7 +94,7 @@ def check_region(key: str, host: SmartHostSettings) -> Iterator[Problem]:
     elif not host.region:
         return
     elif not regions:
-        yield Problem(key, 'has an effect only with provider = "ses" or "mailgun"; remove the key')
+        yield Problem(key, 'has an effect only with provider = "ses", "mailgun" or "sendgrid"; remove the key')
     elif host.region not in regions:
         names = " or ".join(f'"{name}"' for name in regions)
         yield Problem(key, f"must be {names}, not {show_value(host.region)}")

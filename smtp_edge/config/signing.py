@@ -6,12 +6,10 @@ host later. So all smart hosts of the configuration count for every message.
 
 from __future__ import annotations
 
-import dataclasses
-from fnmatch import fnmatchcase
-
 from msgspec.structs import replace
 
-from smtp_edge.config.providers import API_PRESETS, PROVIDERS, Provider
+from smtp_edge.config.presets import find_provider
+from smtp_edge.config.providers import PROVIDERS
 from smtp_edge.config.settings import Settings, SinkSettings, SmartHostSettings
 
 
@@ -21,18 +19,6 @@ def complete_sinks(settings: Settings) -> tuple[SinkSettings, ...]:
         return settings.sink
     default = {"unsigned": sorted({name for host in settings.smart_host for name in _list_replaced(host)})}
     return tuple(replace(sink, with_=default | sink.with_) if sink.use == "dkim" else sink for sink in settings.sink)
-
-
-def find_provider(host: SmartHostSettings) -> Provider | None:
-    """Return the provider that a smart host names by its preset, its API or its host name, or None."""
-    if host.is_api:
-        api = API_PRESETS[host.protocol]
-        provider = PROVIDERS.get(api.provider)
-        return dataclasses.replace(provider, replaces=provider.replaces + api.replaces) if provider else None
-    if host.provider:
-        return PROVIDERS[host.provider]
-    name = host.host.lower().removesuffix(".")
-    return next((item for item in PROVIDERS.values() if fnmatchcase(name, item.host.format(region="*"))), None)
 
 
 def _list_replaced(host: SmartHostSettings) -> tuple[str, ...]:

@@ -20,10 +20,11 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_public_key,
 )
 
+from smtp_edge.config.presets import find_provider
 from smtp_edge.config.providers import Provider
 from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.config.settings import Settings, SinkSettings, sink_names
-from smtp_edge.config.signing import complete_sinks, find_provider
+from smtp_edge.config.signing import complete_sinks
 from smtp_edge.config.toml_text import format_value
 from smtp_edge.features.applications.dkim import covers, parse_domains, parse_selector, parse_unsigned
 from smtp_edge.setup.operator_files import write_file

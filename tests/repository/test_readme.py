@@ -16,17 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.setup.new_node.provision import PORT_STEP
-from smtp_edge.testing.ports import PORT_TRIES_MAX, _reserve, find_port
+from smtp_edge.testing.ports import find_port
 from tests.repository.pages import ROOT, list_blocks
 from tests.support.processes.scene import wait_until
 
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
-FIRST, SET_UP, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
-"""The blocks of the README. A further one needs a name here, and a test."""
-SMTP_PORT = "2525"
-PORTS = (SMTP_PORT, "8025", "8026", "8027")
+FIRST, _INIT, _RUN, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
+"""The blocks of the README. A further one needs a name here, and a test. tests/e2e/test_two_providers.py runs two."""
+PORTS = ("2525", "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
 WAIT_S = 120
 SHARES = {"smart host A": 1 / 7, "smart host B": 2 / 7, "smart host C": 4 / 7}
@@ -74,12 +72,6 @@ def open_shell(script: str, desk: Path) -> Iterator[subprocess.Popen[bytes]]:
                 os.killpg(shell.pid, signal.SIGKILL)
 
 
-def find_smtp_port() -> int:
-    """Reserve a port for the first node, and the one above it that `init` gives to the second node."""
-    ports = (find_port(set()) for _ in range(PORT_TRIES_MAX))
-    return next(port for port in ports if _reserve(port + PORT_STEP))
-
-
 def describe_table(text: str) -> list[list[str]]:
     """Return the headings of the routing table in a text, and the cells of its rows that are not measurements."""
     headings, *rows = text[text.index("next hop  ") :].partition("\n\n")[0].splitlines()
@@ -92,9 +84,11 @@ def test_the_readme_names_the_two_commands_first() -> None:
 
 @pytest.mark.slow
 def test_the_cluster_sends_a_message_shows_its_routing_table_and_obeys_the_routing_sink(desk: Path) -> None:
-    ports = {port: str(find_port(set())) for port in PORTS} | {SMTP_PORT: str(find_smtp_port())}
+    ports = {port: str(find_port(set())) for port in PORTS}
     cluster = re.sub("|".join(PORTS), lambda found: ports[found[0]], CLUSTER)
-    script = f"{SET_UP}{cluster}echo PAUSED\nread -r\n{CALL}{BINDING}wait\n"
+    metrics = f"""echo 'metrics.listen = ":{find_port(set())}"' >> mx1/cluster.toml; cp mx1/cluster.toml mx2"""
+    cluster = cluster.replace("smtpmesh run", f"{metrics}\nsmtpmesh run", 1)  # as the manual lets a reader add them
+    script = f"{cluster}echo PAUSED\nread -r\n{CALL}{BINDING}wait\n"
     output = desk / "output"
     with open_shell(script, desk) as shell:
         wait_until(
@@ -104,8 +98,11 @@ def test_the_cluster_sends_a_message_shows_its_routing_table_and_obeys_the_routi
         assert "To: ann@example.org" in output.read_text()
         (folder,) = desk.glob("tmp.*")
         wait_until(
-            lambda: describe_table(succeed(ROUTES, folder)) == describe_table(TABLE), WAIT_S, "the README's table"
+            lambda: describe_table(succeed(ROUTES, folder))[:3] == describe_table(TABLE)[:-1],
+            WAIT_S,
+            "the README's table",
         )
+        wait_until(lambda: re.search(r"mx2 .* no-gain +up", succeed(ROUTES, folder)), WAIT_S, "the second node")
         assert "Save this as `routes.py`" in README
         (folder / "routes.py").write_text(CLIENT)
         assert "Save this routing sink as `mx1/alarms.py`" in README

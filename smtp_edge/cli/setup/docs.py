@@ -11,7 +11,15 @@ import click
 
 from smtp_edge.base.runtime.manual import find_manual
 
-PATTERNS = ("*.md", "deploy/*.toml", "deploy/scenarios/*.toml", "deploy/fail2ban/*.conf", "proto/**/*.proto")
+PATTERNS = (
+    "*.md",
+    "deploy/*.toml",
+    "deploy/scenarios/*.toml",
+    "deploy/fail2ban/*.conf",
+    "deploy/monitoring/alerts.yml",
+    "deploy/monitoring/dashboard.json",
+    "proto/**/*.proto",
+)
 """Glob patterns of the files that `smtpmesh docs` lists after the pages, relative to the manual's folder."""
 CODE_OR_HEADING = re.compile(r"(?ms)^```.*?^```|^(?P<level>##+) (?P<title>[^\n]+)")
 """Blocks of code match too, so that a comment in one is not taken for a heading."""
@@ -33,6 +41,8 @@ def list_pages(manual: Path) -> dict[str, Path]:
 
 def read_title(file: Path) -> str:
     """Return the heading of a Markdown page, or the first sentence of another file's opening comment."""
+    if file.suffix == ".json":
+        return "The dashboard for Grafana"
     lines = file.read_text("utf-8").splitlines()
     for line in lines:
         if text := line.strip("#/ "):
@@ -60,8 +70,8 @@ def select_section(text: str, name: str) -> str:
 def docs(page: str) -> None:
     """List the pages of the manual, or show PAGE. PAGE#SECTION shows one section, such as on-call#exit-down.
 
-    The pages include the example configuration, the scenarios for `smtpmesh simulate`, the fail2ban filter and the gRPC
-    definitions.
+    The pages include the example configuration, the scenarios for `smtpmesh simulate`, the fail2ban filter, the alerts,
+    the dashboard and the gRPC definitions.
     """
     manual = find_manual()
     pages = list_pages(manual)

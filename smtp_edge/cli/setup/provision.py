@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
@@ -18,8 +18,11 @@ from smtp_edge.cli.shared.common import CONFIG, EXISTING_FILE, EXISTING_FOLDER, 
 from smtp_edge.config.worker_files import number_file
 
 if TYPE_CHECKING:
+    from smtp_edge.setup.new_node.new_configuration import ChosenProvider
     from smtp_edge.setup.new_node.node_plan import NodePlan
     from smtp_edge.setup.new_node.system_service import Owner
+
+T = TypeVar("T")
 
 
 @click.command()
@@ -43,6 +46,15 @@ if TYPE_CHECKING:
     "cluster.toml with the files that it names, or else its smart hosts, routes and client restrictions are copied.",
 )
 @WORKERS
+@click.option(
+    "--provider",
+    "providers",
+    multiple=True,
+    metavar="NAME[:REGION]",
+    help="Send all mail through this preset, such as ses:eu-west-1 or sendgrid, and ask for its login. Repeat to name "
+    "the providers that take over, in order. With --system, also starts the node.",
+)
+@click.option("--bounces-from", metavar="ADDRESS", help="The author of bounces, which your provider has verified.")
 @click.option(
     "--smart-host",
     "smart_hosts",
@@ -79,6 +91,8 @@ def init(
     address: str,
     parent: Path | None,
     workers: int,
+    providers: tuple[str, ...],
+    bounces_from: str | None,
     smart_hosts: tuple[str, ...],
     users: tuple[str, ...],
     password_files: tuple[Path, ...],
@@ -89,31 +103,41 @@ def init(
     Writes the files to FOLDER and shows the commands to run next. Existing files are never overwritten.
     """
     from smtp_edge.config.shared_file import SHARED_FILE
+    from smtp_edge.setup.new_node.new_configuration import ChosenProvider
     from smtp_edge.setup.new_node.node_plan import NodePlan
     from smtp_edge.setup.new_node.provision import warn_taken_ports
     from smtp_edge.setup.new_node.system_service import CONFIGURATION, STATE, check_machine, find_owner
 
     _check_place_options(folder, cluster, parent, system=system)
+    if providers and smart_hosts:
+        raise click.UsageError("give either --provider or --smart-host; `smtpmesh docs providers` adds a host later")
+    has_exits = bool(providers or smart_hosts)
+    chosen = [ChosenProvider.parse(given, "--provider") for given in providers]
+    bounces = _plan_bounces(bounces_from, has_exits=has_exits)
     owner = None
     state = None
     if system:
         owner = find_owner()
         state = STATE
-        check_machine(address if smart_hosts else "")
-    exits, passwords = _plan_exits(smart_hosts, users, password_files, tls or "")
+        check_machine(address if has_exits else "")
+    if chosen:
+        exits, passwords = _plan_providers(chosen, users, password_files, tls or "")
+    else:
+        exits, passwords = _plan_exits(smart_hosts, users, password_files, tls or "")
+    exits += bounces
     name = name or _choose_name(folder)
     plan = NodePlan(
         folder or CONFIGURATION, name, cluster or "mesh", address, parent, workers, state, exits, files=passwords
     )
     if parent is not None:
-        plan = _inherit_from(parent, plan, has_smart_hosts=bool(smart_hosts))
+        plan = _inherit_from(parent, plan, has_smart_hosts=has_exits)
     port_warnings = list(warn_taken_ports(plan, SHARED_FILE if shared and parent is None else "node.toml"))
     if shared:
         plan = _share_settings(plan)
     steps = _write_node(plan, owner)
-    for note in (*plan.notes, *port_warnings):
+    for note in (*plan.notes, *map(ChosenProvider.describe, chosen), *_warn_of_providers(exits), *port_warnings):
         click.echo(note)
-    if owner is not None and smart_hosts:
+    if owner is not None and has_exits:
         _start_node(plan, shared=shared)
     else:
         _print_next_steps(plan, owner, steps)
@@ -225,6 +249,61 @@ def _plan_exits(
     return build_exits(hosts, logins if len(logins) > 1 else logins * len(hosts)), passwords
 
 
+def _plan_providers(
+    providers: Sequence[ChosenProvider], users: Sequence[str], password_files: Sequence[Path], tls: str
+) -> tuple[str, dict[str, bytes]]:
+    """Do what `_plan_exits` does for presets. Each provider has its own login, which is asked for if need be."""
+    from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_provider_exits, name_providers
+
+    if tls == "none":
+        raise click.UsageError("--provider needs TLS, or the password would be exposed")
+    named = dict(zip(name_providers(providers), providers, strict=True))
+    given_users = _match_values("--smart-host-user", users, [name for name in named if named[name].needs_user])
+    with_password = [name for name in named if named[name].needs_password]
+    given_files = _match_values("--smart-host-password-file", password_files, with_password)
+    logins = []
+    passwords: dict[str, bytes] = {}
+    for name, chosen in named.items():
+        user = (given_users.get(name) or click.prompt(f"SMTP user at {name}")).strip() if chosen.needs_user else ""
+        file = f"{name}.password" if chosen.needs_password else ""
+        logins.append(SmartHostLogin(user, file, tls))
+        if file:
+            prompt = f"SMTP password at {name}" if user else f"API key at {name}"
+            password = _read_password(given_files.get(name), prompt, from_variable=not passwords)
+            passwords[file] = f"{password}\n".encode()  # with the line end, a blank that was pasted along is ignored
+    return build_provider_exits(providers, logins), passwords
+
+
+def _match_values(option: str, values: Sequence[T], names: Sequence[str]) -> dict[str, T]:
+    """Return the values of an option by provider. Raises UsageError unless there is none, or one for each name."""
+    if len(values) not in (0, len(names)):
+        raise click.UsageError(f"give {option} once for each provider that needs it: {', '.join(names) or 'none does'}")
+    return dict(zip(names, values, strict=False))
+
+
+def _plan_bounces(author: str | None, *, has_exits: bool) -> str:
+    """Return the section for --bounces-from. Raises UsageError."""
+    from smtp_edge.config.checks.configuration import is_author
+    from smtp_edge.config.toml_text import format_value
+
+    if author is None:
+        return ""
+    if not (has_exits and is_author(author)):
+        raise click.UsageError("--bounces-from needs one address in ASCII, and --provider or --smart-host")
+    return f"[dsn]\nauthor = {format_value(author)}\n\n"
+
+
+def _warn_of_providers(exits: str) -> list[str]:
+    """Return the warnings that `check-config` will give about the providers in these sections."""
+    from smtp_edge.config.checks.providers import find_warnings
+    from smtp_edge.config.load import salvage_settings
+    from smtp_edge.config.shared_file import Sources
+    from smtp_edge.config.toml_file import parse_toml
+
+    settings, _ = salvage_settings(parse_toml(exits), Sources(), files=False)
+    return [f"Warning: {text}" for text in find_warnings(settings)] if settings else []
+
+
 def _check_login_options(hosts: Sequence[str], users: Sequence[str], password_files: Sequence[Path], tls: str) -> None:
     """Raise UsageError if the options of `init` for smart hosts do not fit together, or would expose a password."""
     has_user = any(users)
@@ -238,12 +317,13 @@ def _check_login_options(hosts: Sequence[str], users: Sequence[str], password_fi
         raise click.UsageError("give --smart-host-password-file once for each --smart-host-user")
 
 
-def _read_password(path: Path | None, prompt: str) -> str:
+def _read_password(path: Path | None, prompt: str, *, from_variable: bool = True) -> str:
     """Return a smart host's password from a file, the environment or the terminal. An option would show it in ps."""
     from smtp_edge.config.text_files import TextFileError, read_password
 
     if path is None:
-        return os.environ.get("SMTPMESH_SMART_HOST_PASSWORD") or str(click.prompt(prompt, hide_input=True))
+        given = os.environ.get("SMTPMESH_SMART_HOST_PASSWORD") if from_variable else ""
+        return given or str(click.prompt(prompt, hide_input=True))
     try:
         return read_password(path)
     except (OSError, TextFileError) as error:

@@ -25,7 +25,7 @@ from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.problem import find_meant
 from smtp_edge.config.values.table_names import split_names
 from smtp_edge.setup.new_node.certificates import renew_node
-from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
+from smtp_edge.setup.new_node.new_configuration import ChosenProvider, SmartHostLogin, build_exits, build_provider_exits
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 
 PREFIX = "SMTPMESH_"
@@ -44,6 +44,7 @@ KEYS = {
     "TLS_CERTIFICATE": "listener[0].certificate",
     "TLS_KEY": "listener[0].key",
     "SENDERS": "access[0].sender",
+    "BOUNCES_FROM": "dsn.author",
     "METRICS_LISTEN": "metrics.listen",
     "LOG_FORMAT": "log.format",
     "LOG_LEVEL": "log.level",
@@ -52,7 +53,7 @@ KEYS = {
 _LISTS = ("NETWORKS", "RELAY_DOMAINS", "SENDERS")
 _PATHS = ("TLS_CERTIFICATE", "TLS_KEY")
 _HOST_VARIABLES = ("SMART_HOST_USER", "SMART_HOST_PASSWORD", "SMART_HOST_TLS", "SMART_HOST_CA")
-_KNOWN = (*KEYS, *_HOST_VARIABLES, "SMART_HOSTS", "USERS", "DATA_DIR")
+_KNOWN = (*KEYS, *_HOST_VARIABLES, "SMART_HOSTS", "PROVIDERS", "USERS", "DATA_DIR")
 
 
 def write_configuration(config: Path, environment: Mapping[str, str], *, at: datetime) -> None:
@@ -108,6 +109,12 @@ def find_misspelt(environment: Mapping[str, str]) -> Iterator[str]:
         short = _shorten(name)
         if name.startswith(PREFIX) and short not in _KNOWN and (meant := find_meant(short, _KNOWN)):
             yield f"{name} is ignored; did you mean {PREFIX}{meant}?"
+
+
+def read_providers(environment: Mapping[str, str]) -> list[ChosenProvider]:
+    """Return the presets that the variables name. Raises ProvisionError or ValueError."""
+    variable = f"{PREFIX}PROVIDERS"
+    return [ChosenProvider.parse(given, variable) for given in split_names(read_variable(environment, variable))]
 
 
 def _shorten(name: str) -> str:
@@ -170,26 +177,42 @@ def _format_sections(sections: Mapping[str, Mapping[str, object]]) -> str:
 def _build_exits(environment: Mapping[str, str], secrets: dict[str, str]) -> str:
     """Return the smart hosts and the route. Passwords that are not in files yet are added to `secrets`."""
     hosts = split_names(read_variable(environment, f"{PREFIX}SMART_HOSTS"))
+    if providers := read_providers(environment):
+        if hosts:
+            raise ValueError(f"set either {PREFIX}PROVIDERS or {PREFIX}SMART_HOSTS")
+        logins = [_read_login(environment, number, secrets, chosen) for number, chosen in enumerate(providers, 1)]
+        return build_provider_exits(providers, logins)
     if not hosts:
         raise ValueError(f"{PREFIX}SMART_HOSTS names no host; write smtp.example.net:587, or mx for direct delivery")
     if hosts == ["mx"]:
         return '[[route]]\nname = "default"\ndomains = ["*"]\nvia = ["mx"]\n'
-    logins = []
-    for number in range(1, len(hosts) + 1):
-        user, password, tls, ca = (_choose_variable(environment, name, number) for name in _HOST_VARIABLES)
-        password_file = environment.get(f"{PREFIX}{password}_FILE", "")
-        password_file = password_file and os.path.abspath(password_file)
-        if environment.get(PREFIX + password):
-            password_file = f"smart-host-{number}.secret"
-            secrets[password_file] = environment[PREFIX + password]
-        name, level = (read_variable(environment, PREFIX + variable) for variable in (user, tls))
-        if bool(name) != bool(password_file):
-            raise ValueError(f"{PREFIX}{user} and {PREFIX}{password} must be set together")
-        login = SmartHostLogin(*map(escape_variables, (name, password_file, level, _find_path(environment, ca))))
-        if name and not environment.get(PREFIX + user):  # the node reads the user's file together with the password's
-            login = login._replace(user=f"${{{PREFIX}{user}}}")
-        logins.append(login)
+    logins = [_read_login(environment, number, secrets) for number in range(1, len(hosts) + 1)]
     return build_exits(hosts, logins, source=f"{PREFIX}SMART_HOSTS")
+
+
+def _read_login(
+    environment: Mapping[str, str], number: int, secrets: dict[str, str], provider: ChosenProvider | None = None
+) -> SmartHostLogin:
+    """Return the login at one smart host, counted from 1. A password that is not in a file is added to `secrets`."""
+    user, password, tls, ca = (_choose_variable(environment, name, number) for name in _HOST_VARIABLES)
+    if provider and number > 1:  # one provider must not get the password for another
+        user = f"SMART_HOST_USER_{number}"
+        password = f"SMART_HOST_PASSWORD_{number}"
+    password_file = environment.get(f"{PREFIX}{password}_FILE", "")
+    password_file = password_file and os.path.abspath(password_file)
+    if environment.get(PREFIX + password):
+        password_file = f"smart-host-{number}.secret"
+        secrets[password_file] = environment[PREFIX + password]
+    name, level = (read_variable(environment, PREFIX + variable) for variable in (user, tls))
+    if provider and provider.needs_password and not password_file:
+        raise ValueError(f"{PREFIX}{password} must be set for {provider.provider}")
+    needs_user = provider is None or provider.needs_user
+    if needs_user and bool(name) != bool(password_file):
+        raise ValueError(f"{PREFIX}{user} and {PREFIX}{password} must be set together")
+    login = SmartHostLogin(*map(escape_variables, (name, password_file, level, _find_path(environment, ca))))
+    if name and not environment.get(PREFIX + user):  # the node reads the user's file together with the password's
+        return login._replace(user=f"${{{PREFIX}{user}}}")
+    return login
 
 
 def _choose_variable(environment: Mapping[str, str], name: str, number: int) -> str:

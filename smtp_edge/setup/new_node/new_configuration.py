@@ -8,6 +8,9 @@ from collections.abc import Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
+from smtp_edge.config.presets import apply_preset, check_region
+from smtp_edge.config.providers import PROVIDERS, parse_provider
+from smtp_edge.config.settings import SmartHostSettings
 from smtp_edge.config.toml_text import build_toml, format_value
 from smtp_edge.config.values.endpoints import IMPLICIT_TLS_PORT, Endpoint, check_host
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
@@ -15,6 +18,8 @@ from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 SMTP_PORT = 25
 NAME_BASE_CHARACTERS_MAX = 57
 """Most characters of a host that go into its section's name. This leaves space for a dash and a port."""
+COST_STEP = 10
+"""How much each provider of a new node costs more than the one before, so that they are used in their order."""
 CORES_SHOWN = 4
 """The number in the commented-out line `# workers = N` of a new node.toml."""
 MACHINE_KEYS = ("source", "helo", "own_names")
@@ -31,6 +36,44 @@ class SmartHostLogin(NamedTuple):
     tls: str = ""
     """If empty, a host with a login must have a verified certificate, so that no impostor gets the password."""
     tls_ca: str = ""
+
+
+class ChosenProvider(NamedTuple):
+    """A preset and its region, which an operator writes as `NAME[:REGION]`."""
+
+    provider: str
+    region: str
+
+    @classmethod
+    def parse(cls, given: str, source: str) -> ChosenProvider:
+        """Parse `NAME[:REGION]`. Raises ProvisionError, which names the option or variable `source`."""
+        name, _, region = given.lower().partition(":")
+        try:
+            parse_provider(name or repr(given))
+        except ValueError as error:
+            raise ProvisionError(f"{source}: {error}") from error
+        host = apply_preset(SmartHostSettings(name=name, provider=name, region=region))
+        if any(check_region("", host)):
+            preset = PROVIDERS[name]
+            forms = [name, *(f"{name}:{known}" for known in preset.regions)]
+            advice = f"it with its region, as in {name}:eu-west-1" if "{region}" in preset.host else " or ".join(forms)
+            raise ProvisionError(f"{source}: {given!r} names no server; write {advice}")
+        return cls(name, region)
+
+    @property
+    def needs_password(self) -> bool:
+        """True unless the provider can recognise the node by its address."""
+        return PROVIDERS[self.provider].needs_login
+
+    @property
+    def needs_user(self) -> bool:
+        """True unless there is no login, or all customers log in with the same name."""
+        return self.needs_password and "user" not in PROVIDERS[self.provider].keys
+
+    def describe(self) -> str:
+        """Say which limits the preset brings."""
+        limits = ", ".join(PROVIDERS[self.provider].describe_limits().values())
+        return f"The preset {self.provider} brings " + (f"these limits: {limits}." if limits else "no limits.")
 
 
 def build_configuration(
@@ -94,19 +137,39 @@ def build_exits(hosts: Sequence[str], logins: Sequence[SmartHostLogin] = (), *, 
 
     `logins` is empty, or has an entry for each host. `source` is the option or variable that error messages name.
     """
-    sections = []
-    names: list[str] = []
+    sections: dict[str, dict[str, object]] = {}
     for given, login in zip(hosts, logins or [SmartHostLogin()] * len(hosts), strict=True):
         endpoint = _parse_smart_host(given, source)
-        name = _choose_host_name(endpoint, names)
-        names.append(name)
-        host = format_value(endpoint.host)
-        values = login._replace(tls=login.tls or _choose_tls(endpoint, login))._asdict()
-        keys = "".join(f"{key} = {format_value(value)}\n" for key, value in values.items() if value)
-        sections.append(f'[[smart_host]]\nname = "{name}"\nhost = {host}\nport = {endpoint.port}\n{keys}\n')
-    if not names:
+        keys = login._replace(tls=login.tls or _choose_tls(endpoint, login))._asdict()
+        sections[_choose_host_name(endpoint, list(sections))] = {"host": endpoint.host, "port": endpoint.port, **keys}
+    return _format_exits(sections)
+
+
+def build_provider_exits(providers: Sequence[ChosenProvider], logins: Sequence[SmartHostLogin]) -> str:
+    """Return the sections for providers, of which each gets the mail that those before it cannot take."""
+    sections: dict[str, dict[str, object]] = {}
+    for number, (name, chosen, login) in enumerate(zip(name_providers(providers), providers, logins, strict=True)):
+        sections[name] = {**chosen._asdict(), **login._asdict(), "cost": number * COST_STEP}
+    return _format_exits(sections)
+
+
+def name_providers(providers: Sequence[ChosenProvider]) -> list[str]:
+    """Return the names of the providers' sections, with a number for a provider that is repeated."""
+    names: list[str] = []
+    for number, (name, _) in enumerate(providers, 1):
+        names.append(f"{name}-{number}" if name in names else name)
+    return names
+
+
+def _format_exits(sections: Mapping[str, Mapping[str, object]]) -> str:
+    """Format smart hosts, given by name, and a route to all of them. Empty values are left out."""
+    if not sections:
         return ""
-    return "".join(sections) + f'[[route]]\nname = "default"\ndomains = ["*"]\nvia = {format_value(names)}\n\n'
+    text = ""
+    for name, values in sections.items():
+        keys = "".join(f"{key} = {format_value(value)}\n" for key, value in values.items() if value)
+        text += f'[[smart_host]]\nname = "{name}"\n{keys}\n'
+    return text + f'[[route]]\nname = "default"\ndomains = ["*"]\nvia = {format_value(list(sections))}\n\n'
 
 
 def _parse_smart_host(given: str, source: str) -> Endpoint:

@@ -44,6 +44,7 @@ from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import unstuff
 from smtp_edge.base.smtp.header_encoding import CannotConvert
+from smtp_edge.base.smtp.report_loops import is_answer_to
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn.fields import build_message_fields, build_recipient_fields
 from smtp_edge.core.dispatch.dsn.forwarded import conceal_targets, remove_for_clauses
@@ -88,6 +89,8 @@ class Reporter:
     double_bounces_to: str = ""
     author: str = ""
     """The value of the From field. If it is empty, the author is the postmaster of `hostname`."""
+    bounce_sender: str = ""
+    """The address that replaces the empty sender at some smart host. An answer to it causes no double bounce."""
 
     @property
     def from_field(self) -> str:
@@ -136,7 +139,7 @@ def build_dsn(
         sender = reporter.double_bounces_to
         double = True
         wanted = [result for result in results if result.action is RecipientAction.FAILED]
-        if _began_as(entry, DOUBLE_BOUNCE):
+        if _began_as(entry, DOUBLE_BOUNCE) or is_answer_to(reporter.bounce_sender, entry.data.header):
             return None
     if not sender or not wanted:
         return None

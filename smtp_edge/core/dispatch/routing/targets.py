@@ -8,6 +8,7 @@ from dataclasses import replace
 from gossip.linkstate import NodeId, Snapshot
 from router.decision import PEER, Hop, HopKind
 from router.sites.sites import Sites
+from smtp_edge.config.presets import refuses_null_sender
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.core.send.attempt import DeliveryTarget
@@ -34,7 +35,8 @@ class DeliveryTargets:
     def configure(self, settings: Settings) -> None:
         """Replace the settings of smart hosts and MX delivery. The addresses of peers are kept."""
         oauth = {section.name: section for section in settings.oauth}
-        own = [_host_target(host, oauth.get(host.oauth)) for host in settings.smart_host if not host.elsewhere]
+        author = settings.dsn.author_address
+        own = [_host_target(host, oauth.get(host.oauth), author) for host in settings.smart_host if not host.elsewhere]
         self._hosts = {target.hop.id: target for target in own}
         self._mx = settings.mx
         self._domains = {domain.name: domain for domain in settings.domain}
@@ -90,7 +92,7 @@ class DeliveryTargets:
         )
 
 
-def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> DeliveryTarget:
+def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None, author: str) -> DeliveryTarget:
     """Convert the configuration of a smart host into the connection settings that the client uses."""
     return DeliveryTarget(
         Hop.parse(f"{HopKind.SMART_HOST}:{host.name}"),
@@ -108,4 +110,5 @@ def _host_target(host: SmartHostSettings, oauth: OAuthSettings | None) -> Delive
         connections_max=host.connections_max,
         recipients_max=host.recipients_max,
         messages_per_connection_max=host.messages_per_connection_max,
+        bounce_sender=author if refuses_null_sender(host) else "",
     )

@@ -93,7 +93,8 @@ def build_mail(connection: SmtpConnection, job: DeliveryJob) -> str:
     """Build the MAIL command, with its CRLF and with the parameters that the remote supports."""
     envelope = job.envelope
     extensions = connection.extensions
-    words = [f"MAIL FROM:<{envelope.sender}>"]
+    sender = envelope.sender or connection.target.choose_bounce_sender(job.data.header)
+    words = [f"MAIL FROM:<{sender}>"]
     if "size" in extensions:
         # `scan` has shown that only doubled dots make the estimate larger
         words.append(f"SIZE={min(size_of(job), connection.size_max or size_of(job))}")

@@ -13,6 +13,7 @@ from typing import Any
 
 from router.class_ids import MX_VIA
 from smtp_edge.config.own_classes import NOT_IMPORTED
+from smtp_edge.config.providers import PROVIDERS, recognise_host
 from smtp_edge.config.values.types import PASSWORD_MECHANISMS, parse_host
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import parse_network
@@ -207,7 +208,11 @@ class NextHops:
         keys = [hop, host] if has_mx else [host, hop]  # Postfix first tries the name of the server that it reached
         if sender and client.flag("smtp_sender_dependent_authentication"):
             keys = [*sender, *keys]
-        return values | self._describe_login(client, prefix, keys, values) | describe_source(client, prefix)
+        login = self._describe_login(client, prefix, keys, values)
+        preset = recognise_host(host)
+        if preset and (login or "user" not in PROVIDERS[preset].keys):  # a preset's user would lack its password
+            values = {"provider": preset, **values}
+        return values | login | describe_source(client, prefix)
 
     def _describe_login(self, client: Parameters, prefix: str, keys: list[str], host: dict[str, Any]) -> dict[str, Any]:
         """Return the keys for the login at a smart host, which has the keys `host` so far.

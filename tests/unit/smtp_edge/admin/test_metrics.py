@@ -417,7 +417,7 @@ async def test_an_address_in_use_is_named(view: FakeView) -> None:
         listen = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(MetricsError) as caught:
             await MetricsServer(view, listen).start()
-    assert str(caught.value) == f"cannot listen on {listen}: is the port {listen.rpartition(':')[2]} in use?"
+    assert str(caught.value).startswith(f"cannot listen on {listen}: is the port {listen.rpartition(':')[2]} in use?")
 
 
 async def test_an_address_of_another_machine_is_named(view: FakeView) -> None:

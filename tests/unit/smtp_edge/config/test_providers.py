@@ -26,6 +26,7 @@ def load(folder: Path, keys: str, login: str = LOGIN) -> tuple[Settings, list[st
         ('provider = "ses"\nregion = "eu-west-1"', ("email-smtp.eu-west-1.amazonaws.com", 587, "starttls")),
         ('provider = "ses"\nhost = "ses.test"\nport = 2465', ("ses.test", 2465, "implicit")),
         ('provider = "mailgun"\nregion = "eu"\nport = 2525', ("smtp.eu.mailgun.org", 2525, "starttls")),
+        ('provider = "sendgrid"\nregion = "eu"', ("smtp.eu.sendgrid.net", 587, "starttls")),
         ('provider = "gmail"\ntls = "implicit"', ("smtp.gmail.com", 465, "implicit")),
         ('provider = "gmail"\nelsewhere = true', ("", 587, "starttls")),
     ],
@@ -74,7 +75,7 @@ def test_a_preset_asks_for_a_login_and_knows_a_fixed_user(tmp_path: Path) -> Non
 
 
 def test_the_manual_has_every_preset() -> None:
-    page = (Path(__file__).parents[4] / "docs" / "limits.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs" / "providers.md").read_text("utf-8")
     for name, provider in PROVIDERS.items():
         (row,) = (line for line in page.splitlines() if line.startswith(f"| `{name}` |"))
         assert all(text in row for text in (provider.host.format(region="REGION"), *provider.limits))
@@ -91,3 +92,20 @@ def test_the_manual_has_every_preset() -> None:
 def test_the_router_is_told_that_ses_counts_recipients(tmp_path: Path, keys: str, counts_recipients: bool) -> None:
     (exit_hop,) = build_exits(load(tmp_path, keys)[0])
     assert exit_hop.counts_recipients == counts_recipients
+
+
+@pytest.mark.parametrize(
+    ("keys", "more", "warning"),
+    [
+        ('host = "SMTP.Gmail.com."', "", 'add provider = "gmail" to keep to its limits (2000/day, '),
+        ('host = "smtp.eu.mailgun.org"', "", 'add provider = "mailgun"'),
+        ('host = "smtp.mailgun.org"\nsize_bytes_max = 20000000', "", ""),
+        ('host = "smtp.sendgrid.net"', "", ""),
+        ('provider = "m365"', "", "refuses passwords"),
+        ('provider = "ses"\nregion = "eu-west-1"', "", "set dsn.author"),
+        ('provider = "ses"\nregion = "eu-west-1"', '[dsn]\nauthor = "app@example.org"', ""),
+    ],
+)
+def test_a_host_that_does_not_suit_its_provider_gets_a_warning(tmp_path, keys, more, warning):
+    warnings = load(tmp_path, f'{keys}\ntls = "starttls"', LOGIN + more)[1]
+    assert [warning in text for text in warnings if text.startswith("smart host")] == ([True] if warning else [])

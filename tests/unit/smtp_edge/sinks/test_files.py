@@ -139,6 +139,13 @@ def test_try_prints_a_traceback_without_the_values_of_variables(folder):
     assert 'own.py", line 4, in route' in output
 
 
+@pytest.mark.parametrize("event", ["connect", "mail", "rcpt", "data"])
+@pytest.mark.parametrize(("answer", "code"), [("1 / 0", 1), ('TempFail("later")', 0)])
+def test_try_fails_if_the_sink_does(folder, event, answer, code):
+    (folder / "own.py").write_text(CODE.format(answer).replace("route(self, delivery)", f"{event}(self, *_)"))
+    assert run(folder, "sinks", "try", "Own")[0] == code
+
+
 @pytest.mark.parametrize("use", ["own:Own", "own.py:Own"])
 def test_a_missing_module_leads_to_the_form_for_files(folder, use):
     assert 'write "./own.py:Own"' in run(folder, "sinks", "try", use)[1]

@@ -68,6 +68,14 @@ def test_a_node_is_drained_and_takes_mail_again(served: Served) -> None:
     assert "drain" not in orders(served)
 
 
+def test_only_the_node_that_is_named_is_drained(served):
+    assert ask(served, "node", "drain", "nobody").exit_code == 1
+    assert served.view.drains == []
+    assert "`smtpmesh node drain relay-a --wait`" in show(served, "node", "drain", "relay-a")
+    show(served, "node", "undrain", "relay-a")
+    assert served.view.drains == [True, False]
+
+
 def test_orders_show_in_the_monitor_with_who_asked(served: Served) -> None:
     show(served, "node", "drain")
     subscription = served.view.events.subscribe(recent_count=5)
@@ -426,3 +434,9 @@ def test_status_shows_what_the_node_goes_by_and_what_a_reload_left_open(served: 
     lines = [line.strip() for line in show(served, "status").splitlines()]
     first = lines.index("needs restart: metrics.listen, node.name")
     assert lines[first + 1 : first + 3] == ["the last reload was refused:", "node.toml: a.b: is required"]
+
+
+def test_the_list_of_hosts_has_no_peers(served):
+    links = json.loads(show(served, "host", "list", "--json"))["links"]
+    assert {link["hop"].partition(":")[0] for link in links} == {"host"}
+    assert show(served, "host", "list").split()[:6] == ["host", "node", "state", "cost", "routes", "a"]

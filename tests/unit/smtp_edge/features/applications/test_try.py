@@ -79,7 +79,8 @@ def test_try_shows_what_becomes_of_a_message(name: str, tmp_path: Path, monkeypa
         words = [word for item in given for word in ("--with", item.format(**values))]
         options = ["--eml", "x.eml", "--to", "ann@example.org", "--from", "sue@example.org"]
         result = CliRunner().invoke(cli, ["sinks", "try", name, *options, *words])
-    assert result.exit_code == 0, result.output
+    lacks_server = name in ("clamav", "milter", "mtahooks")
+    assert result.exit_code == int(lacks_server), result.output
     assert shown in result.output
     assert not (tmp_path / "x.db").exists(), "a sink that is not asked is not started"
 

@@ -134,3 +134,14 @@ def test_init_asks_for_the_password_and_keeps_it_out_of_node_toml(tmp_path: Path
     (host,) = load_configuration(tmp_path / "n" / "node.toml")[0].smart_host
     assert (host.user, host.tls, host.password_file.read_text()) == ("sue", "starttls", "s3cret")
     assert "s3cret" not in (tmp_path / "n" / "node.toml").read_text()
+
+
+def test_each_preset_needs_a_login_of_its_own(tmp_path):
+    variables = {"SMART_HOSTS": "", "PROVIDERS": "ses:eu-west-1, sendgrid", "BOUNCES_FROM": "app@example.org"}
+    variables |= {"SMART_HOST_USER": "ann", "SMART_HOST_PASSWORD": "one"}
+    with pytest.raises(ProvisionError, match="SMTPMESH_SMART_HOST_PASSWORD_2 must be set for sendgrid"):
+        configure(tmp_path, **variables)
+    settings = configure(tmp_path, **variables, SMART_HOST_PASSWORD_2="two")
+    logins = [(host.provider, host.user, host.password_file.read_text()) for host in settings.smart_host]
+    assert logins == [("ses", "ann", "one"), ("sendgrid", "apikey", "two")]
+    assert settings.dsn.author == "app@example.org"

@@ -739,3 +739,9 @@ def test_a_table_that_becomes_a_sink_keeps_all_its_next_hops(run: Import, parame
     result = run(f"{parameter} = regexp:/etc/postfix/table", table="/^ann/ smtp:[a.test],[b.test]\n")
     hosts = [sink["with"].get("hosts") for sink in result.toml["sink"]]
     assert {"smtp:[a.test],[b.test]": ["a.test", "b.test"]} in hosts
+
+
+@pytest.mark.parametrize(("host", "preset"), [("smtp.office365.com", "m365"), ("smtp.sendgrid.net", None)])
+def test_a_known_host_gets_its_preset_unless_that_would_log_in_without_a_password(run, host, preset):
+    (section,) = run(f"relayhost = [{host}]\n").toml["smart_host"]
+    assert (section.get("provider"), section["host"], section["port"], section["tls"]) == (preset, host, 25, "none")

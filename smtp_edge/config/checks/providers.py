@@ -1,0 +1,44 @@
+"""Warns of smart hosts whose settings do not suit their provider."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from smtp_edge.config.presets import find_provider, refuses_null_sender
+from smtp_edge.config.providers import PROVIDERS, recognise_host
+from smtp_edge.config.settings import Settings, SmartHostSettings
+
+NO_AUTHOR = (
+    "it refuses the empty sender of bounces; set dsn.author, or SMTPMESH_BOUNCES_FROM in a container without a file, "
+    "to an address that the provider has verified"
+)
+M365_PASSWORD = (
+    "Microsoft 365 refuses passwords unless its administrator has switched them on; see `smtpmesh docs oauth`"
+)
+
+
+def find_warnings(settings: Settings) -> Iterator[str]:
+    """Yield a warning for a missing preset, login or sender of bounces, and for a login that is refused by default."""
+    for host in settings.smart_host:
+        if not (host.elsewhere or host.is_api):
+            yield from (f"smart host {host.name}: {text}" for text in _list_faults(host, settings))
+
+
+def _list_faults(host: SmartHostSettings, settings: Settings) -> Iterator[str]:
+    if not host.provider:
+        yield from _suggest_preset(host)
+    elif PROVIDERS[host.provider].needs_login and not host.user:
+        yield f"{host.provider} needs a login; set `user`, and `password_file` or `oauth`"
+    if host.password_file is not None and find_provider(host) is PROVIDERS["m365"]:
+        yield M365_PASSWORD
+    if refuses_null_sender(host) and not settings.dsn.author:
+        yield NO_AUTHOR
+
+
+def _suggest_preset(host: SmartHostSettings) -> Iterator[str]:
+    """Name the preset for a known host, if that has a limit which the section does not set."""
+    if name := recognise_host(host.host):
+        provider = PROVIDERS[name]
+        if not host.given.issuperset(provider.describe_limits()):
+            limits = ", ".join(provider.describe_limits().values())
+            yield f'add provider = "{name}" to keep to its limits ({limits}); see `smtpmesh docs providers`'

@@ -1,0 +1,53 @@
+"""`init` writes the presets that it is given, and suggests those that it is not."""
+
+import pytest
+from click.testing import CliRunner
+
+from smtp_edge.cli import cli
+from smtp_edge.config.load import load_configuration
+from smtp_edge.config.providers import PROVIDERS
+
+
+def init(folder, options, typed=""):
+    return CliRunner().invoke(cli, ["init", str(folder / "mx1"), *options.split()], input=typed)
+
+
+def test_providers_are_used_in_their_order_and_each_gets_only_its_own_login(tmp_path, monkeypatch):
+    monkeypatch.setenv("SMTPMESH_SMART_HOST_PASSWORD", "one")
+    options = "--provider SES:eu-west-1 --provider sendgrid:eu --provider ses:us-east-1 --bounces-from a@example.org"
+    result = init(tmp_path, options, "ann \ntwo\nbob\nthree\n")
+    assert "The preset ses brings these limits: 50 recipients a message, 40 MB a message." in result.output
+    settings, warnings = load_configuration(tmp_path / "mx1/node.toml")
+    assert [(it.name, it.host, it.cost, it.user, it.password_file.read_text()) for it in settings.smart_host] == [
+        ("ses", "email-smtp.eu-west-1.amazonaws.com", 0, "ann", "one\n"),
+        ("sendgrid", "smtp.eu.sendgrid.net", 10, "apikey", "two\n"),
+        ("ses-3", "email-smtp.us-east-1.amazonaws.com", 20, "bob", "three\n"),
+    ]
+    assert warnings == []
+
+
+@pytest.mark.parametrize("name", sorted(PROVIDERS.keys() - {"ses"}))
+def test_every_preset_gives_a_file_that_loads(tmp_path, name):
+    init(tmp_path, f"--provider {name}", "ann\nsecret\n")
+    assert load_configuration(tmp_path / "mx1/node.toml")[0].smart_host[0].provider == name
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ("--provider ses", "as in ses:eu-west-1"),
+        ("--provider sendgird", "did you mean sendgrid?"),
+        ("--provider mailgun:asia", "mailgun:us or mailgun:eu"),
+        ("--provider sendgrid --smart-host a.example", "either --provider or --smart-host"),
+        ("--provider gmail --provider brevo --smart-host-user ann", "needs it: gmail, brevo"),
+        ("--provider sendgrid --bounces-from nobody", "needs one address"),
+    ],
+)
+def test_a_mistake_is_explained_and_nothing_is_written(tmp_path, options, advice):
+    assert advice in init(tmp_path, options).stderr
+    assert not (tmp_path / "mx1").exists()
+
+
+def test_the_preset_of_a_known_host_is_only_suggested(tmp_path):
+    assert 'add provider = "m365"' in init(tmp_path, "--smart-host smtp.office365.com").output
+    assert load_configuration(tmp_path / "mx1/node.toml")[0].smart_host[0].limits == ()
