@@ -129,6 +129,11 @@ class Reading:
     """True if the words of an objection blame the form or the signatures of the message."""
 
     @property
+    def is_of_one_message(self) -> bool:
+        """True if the reply blames the message or its sender, so that other mail may well pass."""
+        return self.stage is not Stage.CONNECT and (self.about in ABOUT_THE_MESSAGE or self.about is About.SENDER)
+
+    @property
     def is_verdict(self) -> bool:
         """True if a smart host refuses what the message carries, which holds for all its recipients."""
         return self.about is About.CONTENT and not (self.is_objection or self.from_destination)

@@ -24,7 +24,7 @@ def explain_wait(case: Case) -> NoHop:
     or it is a peer whose flow control has granted no credit.
     """
     exits = case.busy_exits
-    if any(link.hop not in case.bars or case.is_barred(link.hop, gate.AWAITS_TEST) for link in exits):
+    if any(link.hop not in case.bars or case.is_barred(link.hop, *gate.ONE_AT_A_TIME) for link in exits):
         return NoHop(Obstacle.NO_SLOT)
     peers = [link for link in case.busy_peers if link.hop not in case.bars]
     has_failed_at_mx = bool(exits) and exits[0].hop.kind is MX

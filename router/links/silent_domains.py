@@ -1,4 +1,4 @@
-"""Finds the recipient domains whose mail a smart host leaves unanswered before the final dot.
+"""Finds the recipient domains whose mail a smart host leaves unanswered.
 
 A host that looks up or verifies recipients does that while a domain's servers are dead. After two such messages in a
 row, the domain is *silent*: its mail tests the host one message at a time, so that other mail finds free connections.

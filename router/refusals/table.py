@@ -57,6 +57,8 @@ class Evidence:
     """True if the host has refused several addresses of this domain in a row, and no other exit has agreed lately."""
     age_s: float = 0.0
     """The time since the host first refused this message."""
+    is_one_of_many: bool = False
+    """True if the reply is in unknown words, and the host may be giving it to good mail (`router.refusals.crowd`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +103,8 @@ class Situation:
         return self.reading.permanent and (self.client_waits or not self.observed)
 
     def may_bounce(self) -> bool:
-        """Return True for a fresh 5yz reply of a host that does not refuse everything."""
-        return self.is_fresh_5yz() and not self.evidence.takes_nothing
+        """Return True for a fresh 5yz reply that is not one of many."""
+        return self.is_fresh_5yz() and not (self.evidence.takes_nothing or self.evidence.is_one_of_many)
 
     def is_message_at_fault(self) -> bool:
         """Return True if a reply that blames the message is believed. A host that takes nothing needs more proof."""

@@ -17,6 +17,7 @@ from itertools import islice
 from gossip.linkstate import LinkState, LinkStatus
 from router.decision import ACCEPTED, AttemptOutcome, Hop, OutcomeKind
 from router.settings import RouterSettings
+from router.sites.deferred_senders import DeferredSenders
 from router.sites.naming import SitePolicy
 from router.sites.port import Port
 from router.sites.site import Site
@@ -54,6 +55,7 @@ class Sites:
     def __init__(self, settings: RouterSettings) -> None:
         self.policy = NO_LOOKUPS
         self.port = Port()
+        self.senders = DeferredSenders()
         self.open_count = 0
         """The number of attempts that are under way at all sites."""
         self.on_wait: Callable[[], None] = lambda: None
@@ -242,6 +244,7 @@ class Sites:
         if now < self._round_at:
             return False
         self._round_at = now + ROUND_S + PER_DOMAIN_S * len(self._domains)
+        self.senders.forget_old(now)
         for hop, domain in list(self._domains.items()):
             if now > domain.lookup_at + DOMAIN_KEPT_S:
                 self.forget(hop)

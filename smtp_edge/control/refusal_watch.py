@@ -7,7 +7,8 @@ explain a run of unknown replies.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import structlog
 
@@ -16,6 +17,7 @@ from router.explain.conditions import Conditions
 from router.explain.evidence import Evidence, Proof, Scope, Standing
 from router.reading import About
 from router.refusals.runs import Run
+from router.sites.deferred_senders import DeferredSender, DeferredSenders
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import tidy_line
@@ -83,15 +85,31 @@ def find_problems(conditions: Conditions, now: float) -> Iterator[Finding]:
         senders |= _select_holding(evidence, Proof(hop, Scope.SENDER, class_id), record.addresses)
         held = [(name, own) for name, own in senders.items() if _is_lasting(own)]
         if held:
-            names = ", ".join(_name_sender(name, own) for name, own in held[-NAMES_SHOWN_MAX:])
-            more = f" and {len(held) - NAMES_SHOWN_MAX} more" if len(held) > NAMES_SHOWN_MAX else ""
+            names = _join_names([_name_sender(name, own) for name, own in held])
             _, own = held[-1]
-            text = f"{hop.name} refuses mail from {names}{more}: {own.cause}"
+            text = f"{hop.name} refuses mail from {names}: {own.cause}"
             yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
         elif run.is_long and run.refused and _holds(evidence, Proof(hop, Scope.CLASS, class_id), run):
             last = next(reversed(run.refused.values()))
             text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
             yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(run))
+
+
+def find_paced_senders(senders: DeferredSenders, waiting_classes: Collection[str]) -> Iterator[Finding]:
+    """Yield a warning for each domain with waiting mail whose MX hosts defer most mail of some senders."""
+    by_domain = defaultdict[str, list[DeferredSender]](list)
+    for hop, sender in senders.list_paced():
+        if hop.id in waiting_classes:
+            by_domain[hop.name].append(sender)
+    for domain, paced in by_domain.items():
+        names = _join_names([sender.address or "<>" for sender in paced])
+        text = f"{domain} defers most mail from {names}, which is slowed down: {paced[-1].reply}"
+        yield Finding(Cause.SENDER_REFUSED, domain, WARNING, tidy_line(text))
+
+
+def _join_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+    return ", ".join(names[-NAMES_SHOWN_MAX:]) + more
 
 
 def _name_sender(name: str, run: Run) -> str:
@@ -130,8 +148,7 @@ def _describe_domains(hop: Hop, runs: Mapping[str, Run]) -> Iterator[Finding]:
     """Yield a warning if an exit is suspended for some domains, whose runs these are."""
     if runs:
         names = list(runs)
-        more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-        text = f"{hop.name} refuses mail for {', '.join(names[-NAMES_SHOWN_MAX:])}{more}, which another host accepts"
+        text = f"{hop.name} refuses mail for {_join_names(names)}, which another host accepts"
         yield Finding(Cause.DOMAIN_REFUSED, hop.name, WARNING, tidy_line(f"{text}: {runs[names[-1]].cause}"))
 
 

@@ -12,6 +12,7 @@ from tests.laws.setups import (
     HIDDEN_RATES,
     NODES,
     TAGGED_SENDER,
+    Cap,
     Fault,
     Habit,
     Provider,
@@ -143,6 +144,31 @@ class Drawing:
         faults = [replace(it, stage=rng.choice(HANG_STAGES)) if it.trouble is Trouble.HANGS else it for it in faults]
         return Pair(setup, replace(setup, faults=tuple(faults)))
 
+    def hard_day(self) -> Setup:
+        """Return a set-up with a cap, a fault that returns before its backlog has left, or deferred recipients."""
+        rng = self._rng
+        setup = self._draw_cluster(NODES[: rng.choice([1, 1, 2])], rng.choice([1, 1, 1, 2]))
+        main, *others = setup.providers
+        main = Provider(main.name, reply_s=main.reply_s, nodes=main.nodes)
+        streams = [Stream("codes", 0.1, 0, MAIL_S)]
+        faults = []
+        match rng.choice(["cap", "cap", "returns", "returns", "deferrals"]):
+            case "cap":
+                stage = rng.choice(["mail", "rcpt", "dot"])
+                main = replace(main, cap=Cap(rng.choice([15, 25]), rng.choice([45, 70]), stage, self._happens(0.5)))
+                span_s = rng.choice([5, 20, MAIL_S])
+                streams.append(Stream("shop", 2.5 * main.cap.count / span_s, 3, 3 + span_s))
+            case "returns":
+                main = replace(main, rate="1/second")
+                streams.append(Stream("shop", 0.8, 0, MAIL_S, recipients=rng.choice([1, 1, 60])))
+                trouble = rng.choice([*[Trouble.UNEXPLAINED] * 3, Trouble.PAUSED, Trouble.DEFERS, Trouble.DOWN])
+                again_at = 45 + rng.choice([5, 10, 20])
+                faults = [Fault(trouble, 5, 45, main.name), Fault(trouble, again_at, again_at + 30, main.name)]
+            case _:
+                main = replace(main, rate="2/second", habits=(Habit.DEFERS_GONE,))
+                streams.append(Stream("news", 30, 5, 10))
+        return replace(setup, providers=(main, *others), streams=tuple(streams), faults=tuple(faults))
+
     # -- the parts of a set-up -----------------------------------------------------------------------------------------
 
     def _happens(self, chance: float) -> bool:
@@ -245,6 +271,15 @@ class Drawing:
         again = replace(fault, since=fault.since + MAIL_S / 2, until=fault.until + MAIL_S / 2)
         recurs = self._is_wide and again.since > fault.until and self._happens(0.5)
         return [fault, again] if recurs else [fault]
+
+
+def draw_setup(seed: int) -> Setup:
+    """Return one set-up of any kind, for a comparison with an earlier release. Every second one is a hard day."""
+    drawing = Drawing(f"set-up {seed}", tuple(Trouble), is_wide=True)
+    if seed % 2:
+        return drawing.hard_day()
+    draws = (drawing.another_provider, drawing.another_node, drawing.other_mail)
+    return draws[seed // 2 % len(draws)]().changed
 
 
 def _list_rates(main: Provider) -> list[float]:

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from tests.laws import ordinary_days, rates
 from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
 from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
-from tests.laws.playing import DRAIN_MAX_S, Run, play
+from tests.laws.playing import DRAIN_MAX_S, Run, list_good_bounces, play
 from tests.laws.setups import Message, Trouble
 
 EXAMPLES_MAX = 3
@@ -56,7 +56,9 @@ LAWS = {
 }
 ORDINARY = "ordinary"
 """The name of the check that has absolute bars, and compares no pair."""
-CHECKS = (*LAWS, ORDINARY)
+BOUNCES = "bounces"
+"""The name of the check that no good mail bounces on a hard day. The laws check that in their own runs too."""
+CHECKS = (*LAWS, ORDINARY, BOUNCES)
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,8 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
     """Draw a pair for a law, and judge it. An exception in a node breaks the law too."""
     if name == ORDINARY:
         return judge_ordinary_day(seed)
+    if name == BOUNCES:
+        return judge_hard_day(seed)
     law = LAWS[name]
     pair = law.draw(Drawing(f"{name} {seed}", troubles, is_wide=seed >= WIDE_SEED_MIN))
     try:
@@ -99,6 +103,12 @@ def judge_ordinary_day(seed: int) -> Verdict:
     return Verdict(day.recipients, Counter(), "\n".join([*breaches, str(day)]) if breaches else "")
 
 
+def judge_hard_day(seed: int) -> Verdict:
+    setup = Drawing(f"{BOUNCES} {seed}", tuple(Trouble)).hard_day()
+    run = play(setup, seed, drain_max_s=2 * DRAIN_MAX_S)
+    return Verdict(len(run.names), Counter(), _describe_breach(list(list_good_bounces(run)), Pair(setup, setup), ()))
+
+
 def judge(law: Law, pair: Pair, seed: int) -> Verdict:
     """Play both set-ups of a pair, and compare the delays of the mail that arrives in the base."""
     since = find_end_of_faults(pair.changed) + OVER_AFTER_S if law.is_after_faults else 0
@@ -111,6 +121,7 @@ def judge(law: Law, pair: Pair, seed: int) -> Verdict:
         twin = play_base(judged.__contains__, 2 * DRAIN_MAX_S, mesh_seed=seed + TWIN_SEEDS)
         found = _subtract_chance(found, compare(law._replace(slack_s=0), base, twin, judged))
     faults = [*_list_faults(law, found, len(judged)), *rates.list_unused_rates(base), *rates.list_unused_rates(changed)]
+    faults += [*list_good_bounces(base), *list_good_bounces(changed)]
     return Verdict(len(judged), found.excused, _describe_breach(faults, pair, found.unexcused))
 
 
@@ -163,6 +174,7 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
         else:
             unexcused.append(late)
     faults = [*_list_faults(law, Comparison(excused, unexcused, 0), len(waiting)), *rates.list_unused_rates(run)]
+    faults += list_good_bounces(run)
     return Verdict(len(waiting), excused, _describe_breach(faults, pair, unexcused))
 
 

@@ -36,6 +36,7 @@ class Habit(enum.StrEnum):
     HANGS_SOME = "hangs at RCPT for one message in five"
     CATCHES_SOME = "hangs after the dot for one message in five"
     LOSES_REPLIES = "loses one final reply in five"
+    DEFERS_GONE = "defers a tenth of the addresses of the news"
 
 
 REFUSED_STREAMS = {
@@ -54,6 +55,21 @@ HIDDEN_RATES = {
 
 
 @dataclass(frozen=True)
+class Cap:
+    """A limit beyond which a provider refuses mail with 550, in unknown words. At RCPT, it counts recipients."""
+
+    count: int
+    period_s: float
+    stage: str
+    is_rolling: bool = False
+
+    def __str__(self) -> str:
+        return (
+            f"a {'rolling' if self.is_rolling else 'fixed'} cap of {self.count} in {self.period_s:g} s at {self.stage}"
+        )
+
+
+@dataclass(frozen=True)
 class Provider:
     name: str
     tier: Tier = "equal"
@@ -68,9 +84,12 @@ class Provider:
     """Whether the default route has the provider."""
     is_direct: bool = False
     """Whether it stands for the MX hosts of the mail's only domain. The other providers are then its fallbacks."""
+    cap: Cap | None = None
 
     def __str__(self) -> str:
         parts = [self.tier, self.preset, self.rate, f"replies in {self.reply_s:g} s", *self.habits]
+        if self.cap:
+            parts.append(str(self.cap))
         if self.nodes != NODES:
             parts.append(f"only at {self.nodes}")
         if self.is_direct:

@@ -34,6 +34,10 @@ class Need:
     awaits: str = ""
     """A name for what it needs before any hop can help, such as the consent of a sink."""
 
+    def may_use(self, hop_id: str) -> bool:
+        """Return True unless the mail is kept from a hop of its route."""
+        return hop_id not in self.closed and (not self.hops or hop_id in self.hops)
+
     @property
     def is_usual(self) -> bool:
         """Whether the mail waits for any hop of its route, as a new message would."""

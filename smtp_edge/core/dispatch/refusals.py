@@ -71,19 +71,23 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
     recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
     sender = claim.entry.envelope.sender
     is_repeat = has_failed_at(claim, hop_id)
-    return Refusal(claim.delivery.queue_id, sender, reading, reply, first_at, in_run, recipient, is_repeat=is_repeat)
+    count = len(claim.delivery.recipients) if recipient else 1
+    queue_id, copy = claim.key
+    return Refusal(queue_id, sender, reading, reply, first_at, in_run, recipient, (), is_repeat, copy, count)
 
 
 def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal | None:
-    """Return an exit's earlier 5yz refusal of a delivery if it was not believed, as the exit refused all mail then.
+    """Return an exit's earlier 5yz refusal of a delivery if it gave no reason, or the exit refused all mail then.
 
     Retries of other messages with the same reply can decide such a case. Return None if there is no such refusal, or if
-    several recipients were refused at RCPT, because only one reply is stored.
+    several recipients were blamed at RCPT, because only one reply is stored.
     """
     note = claim.delivery.wait.refusal
-    if note is None or (claim.delivery.wait.objections and not note.stay_at):  # other exits have yet to answer
+    if note is None:
         return None
     refusal = build_refusal(claim, hop_id, note.reading, note.reply, now, at)
+    if refusal.is_unexplained:
+        return refusal if hop_id in note.refused_by and not claim.entry.stranger else None
     has_one_reply = not refusal.recipient or len(claim.delivery.recipients) == 1
     return refusal if refusal.is_doubted and has_one_reply else None
 

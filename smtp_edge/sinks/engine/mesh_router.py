@@ -82,7 +82,7 @@ class MeshRouter(Sink):
         """
         engine = self._engine
         now = self._now()
-        is_restricted = engine.restricts(delivery.class_id, now)
+        is_restricted = engine.restricts(delivery.class_id)
         query = build_query(delivery, with_domains=is_restricted)
         depends_on_envelope = is_restricted or bool(delivery.stay_at)
         answer = engine.pick(query, now)

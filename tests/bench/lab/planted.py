@@ -16,6 +16,7 @@ from smtp_edge.base.storage import spool
 from smtp_edge.control import judge, queue_transitions, restored_queue, stuck_mail
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.dispatch.settle import settlement
+from smtp_edge.core.dispatch.settle.outcome import Outcomes
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.sql import export, insert, maintain, rows, settle, transfer
 from smtp_edge.core.queue.sql.queue_memo import QueueMemo
@@ -45,6 +46,12 @@ _LAST_NOTE = (
 
 
 BUGS: dict[str, Sequence[Patch]] = {
+    "orders_share_first_wait": [
+        Patch(settle.is_alike, "(other)", "(__import__('dataclasses').replace(other, wait=one.wait))")
+    ],
+    "spam_waits_for_preferred_host": [
+        Patch(Outcomes._await_preferred, " or _has_verdict(attempt) or _find_content_mark(attempt)", "")
+    ],
     "copying_off": [Patch(Feed.__init__, "settings().copies > 1", "False")],
     "250_before_the_copy": [Patch(Feed.wait_kept, "self._owner.when_kept(", "(lambda then, _: then(True))(")],
     "copies_on_own_machine": [Patch(Cluster.find_candidates, "node.node_id not in machine", "True")],
@@ -168,6 +175,8 @@ _FAILOVER = f"{_UNIT}/features/copies/test_failover.py"
 _ORDERS = f"{_UNIT}/control/test_orders_keep_records.py"
 _STORE = f"{_UNIT}/core/queue/sqlite/test_sqlite_store.py::TestSQLiteStore"
 FAILING_TESTS = {
+    "orders_share_first_wait": f"{_ORDERS}::test_one_order_for_several_deliveries_leaves_each_its_own_record",
+    "spam_waits_for_preferred_host": f"{_UNIT}/simulation/test_objections.py::test_spam_waits_for_no_preferred_host",
     "leave_ignores_copies": f"{_FAILOVER}::test_a_keeper_is_not_drained_while_it_has_the_only_copies",
     "leave_ignores_deferred_mail": f"{_FAILOVER}::test_a_relay_is_not_drained_while_its_mail_is_deferred",
     "sender_remove_deletes_all": f"{_ORDERS}::test_the_mail_of_a_sender_is_removed_only_if_nobody_else_holds_it",

@@ -22,7 +22,8 @@ from tests.bench.lab import rule_scenarios
 from tests.bench.lab.figures import percentile
 from tests.bench.lab.rule_figures import measure
 from tests.bench.lab.runs import hush
-from tests.laws.playing import play
+from tests.laws.drawing import draw_setup
+from tests.laws.playing import DRAIN_MAX_S, play
 from tests.laws.setups import COMMON_SENDER, NODES, TAGGED_SENDER, Fault, Habit, Provider, Setup, Stream, Trouble
 
 HEALTH_EVERY_S = 5
@@ -37,6 +38,8 @@ BAD_MAIL = {
 }
 """For each day with a newsletter that goes wrong, the habit of the main provider and the newsletter's sender."""
 LONG_DAY_S = 300
+DRAWN = "drawn/"
+"""Begins the name of a row whose set-up is drawn from the number that follows."""
 
 Figures = dict[str, float]
 
@@ -111,6 +114,20 @@ def measure_setup(setup: Setup, seed: int) -> Figures:
     }
 
 
+def measure_drawn(number: int, seed: int) -> Figures:
+    """Play a drawn set-up. A message that has not arrived counts with its age at the latest end of the run."""
+    setup = draw_setup(number)
+    run = play(setup, seed)
+    end = max(item.until for item in (*setup.streams, *setup.faults)) + DRAIN_MAX_S
+    delays_s = [min(run.delay_s(message), end - message.at) for message in run.names]
+    return {
+        "mean delay": statistics.mean(delays_s),
+        "p95 delay": percentile(delays_s, 0.95),
+        "bounces": run.mesh.bounced,
+        "duplicates": run.mesh.doubled,
+    }
+
+
 def list_rows() -> dict[str, Callable[[int], Figures]]:
     """Return each row by its name, as a function of the seed."""
     rows = {
@@ -131,7 +148,7 @@ def list_rows() -> dict[str, Callable[[int], Figures]]:
 def play_row(row: str, seed: int) -> Figures | None:
     """Return the figures of a row, or None if `Mesh` lacks a method or an argument that the row needs."""
     try:
-        return list_rows()[row](seed)
+        return measure_drawn(int(row.removeprefix(DRAWN)), seed) if row.startswith(DRAWN) else list_rows()[row](seed)
     except AttributeError as error:
         if not isinstance(error.obj, Mesh):
             raise

@@ -1,10 +1,13 @@
 """Compares how mail fares in this tree and in earlier releases, in simulated clusters.
 
-    python3 deploy/run.py bench scorecard [--beside COMMIT ...] [--all] [ROW ...]
+    python3 deploy/run.py bench scorecard [--beside COMMIT ...] [--drawn FIRST-LAST] [--all] [ROW ...]
 
 The rows are the scenarios of `bench rules`, and set-ups as users have them, named LAYOUT/PRESET/DAY/NODES. A ROW may be
 a pattern such as '*/m365/hang/*'. Each is played with three seeds. Delays are in seconds, from a client's submission
 until a provider has the message, and the throughput is in messages a second.
+
+Chosen rows miss what nobody has thought of, so the rows drawn/NUMBER are set-ups that `tests/laws/drawing.py` draws.
+They are compared only with the last of the releases. Give `--drawn` new numbers to search further.
 
 The command prints the figures that have changed beyond the spread of the seeds. It exits with 1 if one has become worse
 and is not listed with its reason in `scorecard_losses.toml`. A row that an earlier simulator cannot play is compared
@@ -19,23 +22,25 @@ import hashlib
 import json
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import msgspec
 
 from deploy.version import ROOT, git
+from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab import rule_figures, rule_scenarios, scorecard_rows
 from tests.bench.lab.figures import spread, table
 from tests.bench.lab.scorecard_changes import Loss, find_change, find_reason, parse_losses
-from tests.laws import playing, setups
+from tests.laws import drawing, playing, setups
 from tests.support.processes.releases import RELEASES, from_release, unpack_release
 
 SEEDS = (1, 2, 3)
+DRAWN_NUMBERS = "1-40"
 FIRST_FIGURES = Path(__file__).with_name("scorecard_first.json")
 LOSSES = Path(__file__).with_name("scorecard_losses.toml")
-ROW_SOURCES = (rule_figures, rule_scenarios, scorecard_rows, playing, setups)
+ROW_SOURCES = (rule_figures, rule_scenarios, scorecard_rows, drawing, playing, setups)
 UNLISTED = "WORSE"
 
 Card = dict[str, dict[str, list[float]] | None]
@@ -80,7 +85,8 @@ def read_release(root: Path) -> str:
 def compare(old: Card, new: Card, release: str, losses: Sequence[Loss], *, shows_all: bool) -> Iterator[list[str]]:
     """Yield a line of the table for each figure that has changed since the release with this number."""
     first = json.loads(FIRST_FIGURES.read_text())
-    for row, figures in new.items():
+    for row in old:
+        figures = new[row]
         earlier = old[row] or first.get(row)
         if earlier is None or figures is None:
             yield [row, "all", "-", "-", f"{UNLISTED}: there are no figures to compare; a new row needs --store"]
@@ -96,9 +102,13 @@ def compare(old: Card, new: Card, release: str, losses: Sequence[Loss], *, shows
 
 def store(old: Card, new: Card) -> None:
     """Keep the figures of the rows that an earlier simulator cannot play, unless some are kept already."""
-    first = {row: new[row] for row in new if new[row] and not old[row]} | json.loads(FIRST_FIGURES.read_text())
+    first = {row: new[row] for row in old if new[row] and not old[row]} | json.loads(FIRST_FIGURES.read_text())
     lines = [f"{json.dumps(row)}: {json.dumps(first[row])}" for row in sorted(first)]
     FIRST_FIGURES.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def name_drawn(numbers: Iterable[int]) -> list[str]:
+    return [f"{scorecard_rows.DRAWN}{number}" for number in numbers]
 
 
 def main() -> int:
@@ -106,22 +116,27 @@ def main() -> int:
     parser.add_argument("rows", nargs="*", default=["*"], metavar="ROW", help="by default all")
     parser.add_argument("--beside", action="append", metavar="COMMIT", help="by default the last two releases")
     parser.add_argument("--commit", help="judge this commit instead of the files of the checkout")
+    parser.add_argument("--drawn", type=parse_seeds, default=DRAWN_NUMBERS, help="the numbers of the drawn set-ups")
     parser.add_argument("--all", action="store_true", help="also print the figures that have not changed")
     parser.add_argument("--store", action="store_true", help="keep the figures of new rows")
     arguments = parser.parse_args()
-    known = list(scorecard_rows.list_rows())
+    chosen = list(scorecard_rows.list_rows())
+    known = chosen + name_drawn(arguments.drawn)
     if unknown := [pattern for pattern in arguments.rows if not any(fnmatchcase(row, pattern) for row in known)]:
         parser.error(f"there is no row {unknown[0]!r}; there are: {', '.join(known)}")
     rows = [row for row in known if any(fnmatchcase(row, pattern) for pattern in arguments.rows)]
     try:
-        losses = parse_losses(LOSSES.read_text("utf-8-sig"), known, read_release(ROOT))
+        losses = parse_losses(
+            LOSSES.read_text("utf-8-sig"), chosen + name_drawn(parse_seeds(DRAWN_NUMBERS)), read_release(ROOT)
+        )
     except (ValueError, msgspec.DecodeError) as error:
         parser.error(f"{LOSSES.name}: {error}")
     roots = {commit: unpack(commit) for commit in arguments.beside or RELEASES[-2:]}
     new = play_commit(unpack(arguments.commit), rows) if arguments.commit else play(ROOT, rows)
     unlisted = 0
     for commit, root in roots.items():
-        old = play_commit(root, rows)
+        is_last = commit == next(reversed(roots))
+        old = play_commit(root, [row for row in rows if is_last or row in chosen])
         if arguments.store:
             store(old, new)
         release = read_release(root)
@@ -130,7 +145,7 @@ def main() -> int:
         unlisted += count
         if lines:
             print(table([["row", "figure", f"{commit} ({release})", "now", "verdict"], *lines]))
-        print(f"Beside {commit}, {count} figures of {len(rows)} rows are worse without a reason.\n", flush=True)
+        print(f"Beside {commit}, {count} figures of {len(old)} rows are worse without a reason.\n", flush=True)
     return int(unlisted > 0)
 
 

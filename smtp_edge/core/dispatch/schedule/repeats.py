@@ -27,7 +27,9 @@ def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreac
     claim = waiting.claim
     at = context.clock()
     refusal = find_doubted(claim, hop.id, context.now(), at)
-    if refusal is None or not refusal.reply:
+    wait = claim.delivery.wait
+    awaits_other_exits = wait.objections and not (wait.refusal and wait.refusal.stay_at)
+    if refusal is None or not refusal.reply or awaits_other_exits:
         return None
     match repeat := context.observer.take_turn(hop, claim.delivery.class_id, refusal):
         case Repeat.SEND:

@@ -192,3 +192,11 @@ async def test_refused_mail_that_still_has_no_path_goes_back_to_disk_at_once(tmp
         bench.dispatcher.submit(stored.claims)
         await until(lambda: bench.counters.deferred == 1)
         assert await read(bench) == ("deferred", wait)
+
+
+async def test_one_order_for_several_deliveries_leaves_each_its_own_record(idle: Bench) -> None:
+    waits = [replace(UNHELD, named=(hop,)) for hop in ("host:a", "host:b")]
+    for wait in waits:
+        await store(idle, wait)
+    await order(idle, OrderAction.HOLD)
+    assert {claim.delivery.wait for claim in await idle.store.list()} == {wait.hold([BY_OPERATOR]) for wait in waits}

@@ -174,3 +174,15 @@ def test_a_recipient_with_another_reply_changes_nothing_for_the_message(at_rcpt,
         mesh.send("a", ["odd@d.test", "other@d.test"], sender=APP)
         send(mesh, "usual", 20)
         assert count_taken(mesh.run(40), "second") == taken
+
+
+def test_spam_waits_for_no_preferred_host():
+    """The verdict holds for the whole message, also for a recipient who has got only an objection."""
+    with open_mesh() as mesh:
+        build(mesh)
+        spam = HostReply("550 5.7.1 Message rejected as spam", "dot")
+        mesh.answer("second", HostReply("550 5.6.0 Malformed address header", recipient="odd*"), spam)
+        mesh.kill("first")
+        mesh.send("a", ["odd@d.test", "other@d.test"], at=mesh.now, sender=APP)
+        mesh.run(5).restart("first")
+        assert (mesh.run(60).bounced, count_taken(mesh, "first")) == (1, 0)

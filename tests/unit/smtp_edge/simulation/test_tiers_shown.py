@@ -87,3 +87,14 @@ def test_explain_knows_that_the_cheap_host_refuses_a_sender(tiered: Mesh) -> Non
     tiered.run(0.6)
     for sender, chosen in ("eve@client.test", "host:dear"), ("ann@client.test", "host:cheap"):
         assert ask(tiered, "Explain", pb.ExplainRequest(address="bob@example.org", sender=sender)).chosen == chosen
+
+
+def test_why_explains_only_the_delivery_of_the_address_that_was_asked_for() -> None:
+    with Mesh(seed=1, sample_s=0) as mesh:
+        mesh.host("main", limits=["1/minute"], recipients_max=1)
+        mesh.relay("a", ["main"])
+        mesh.send("a", ["ann@d.test", "bob@d.test"])
+        (rest,) = mesh.run(2).relays["a"].unfinished()
+        for address, count in (("Bob@D.test", 1), ("sender@client.test", 2)):
+            answer = ask(mesh, "Why", pb.WhyRequest(queue_id=rest.entry.queue_id, recipient=address))
+            assert (len(answer.deliveries), answer.deliveries[-1].delivery.recipients) == (count, ["bob@d.test"])
