@@ -22,7 +22,8 @@ from tests.bench.lab.meshes import domain_of
 
 QUICK_RETRIES = QueueSettings(connect_timeout_s=1.0, retry_first_s=3.0, retry_max_s=6.0)
 DURATION_S = 45.0
-"""Every cluster runs for this long. Its mail and its faults end earlier."""
+"""A cluster runs for this long, unless `LONGER_S` has it. Its mail and its faults end earlier."""
+LONGER_S = {"harmful": 180.0, "quiet": 990.0, **dict.fromkeys(("hang_dot", "hang_rcpt", "hang_alone"), 135.0)}
 
 
 def open_mesh(**keys) -> Mesh:
@@ -228,6 +229,82 @@ def overload(seed: int, route_count: int) -> Mesh:
     return mesh
 
 
+def open_pair(*, alone: bool = False) -> Mesh:
+    """Return two relays with the host `first`, and a costlier one that the route uses unless `first` is `alone`."""
+    mesh = open_mesh()
+    mesh.host("first", reply_delay_s=0.05)
+    mesh.host("second", reply_delay_s=0.05, cost=1)
+    mesh.route("default", via=["first"] if alone else ["first", "second"])
+    for name in "ab":
+        mesh.relay(name, ["first", "second"])
+    return mesh
+
+
+def hang(stage: str, *, alone: bool = False) -> Mesh:
+    """A host leaves all mail unanswered, returns, and then answers late."""
+    mesh = open_pair(alone=alone)
+    mesh.load("a", 0.7, until=120, domains=5)
+    mesh.load("b", 0.3, until=120, domains=5)
+    mesh.hang("first", stage, since=8, until=55)
+    mesh.hang("first", stage, since=62, until=105, delay_s=15)
+    return mesh
+
+
+def silent_domain() -> Mesh:
+    """The only host leaves the mail for one domain unanswered."""
+    mesh = open_pair(alone=True)
+    mesh.load("a", 1, until=40)
+    mesh.load("a", 0.5, until=30, domain="dead.test")
+    mesh.hang("first", "rcpt", recipient="*@dead.test", since=5, until=35)
+    return mesh
+
+
+def refused_domain(starts: tuple[float, ...] = (0,)) -> Mesh:
+    """A host refuses one domain. Mail comes for half a minute from each of the `starts`."""
+    mesh = open_pair()
+    for since, domain in itertools.product(starts, ("usual.test", "refused.test")):
+        mesh.load("a", 1, since=since, until=since + 30, domain=domain)
+    mesh.answer("first", HostReply("550 5.7.1 Relaying denied", "rcpt", recipient="*@refused.test"), at=3)
+    return mesh
+
+
+def quiet() -> Mesh:
+    """No mail comes for a quarter of an hour, in which a hang ends and a refused domain stays refused."""
+    mesh = refused_domain(starts=(0, 930))
+    mesh.hang("first", "dot", since=20, until=200)
+    return mesh
+
+
+def block() -> Mesh:
+    """A host accepts the mail for a domain, and later reports that it is blocked there."""
+    mesh = open_pair()
+    mesh.feedback()
+    for number in range(120):
+        mesh.send("ab"[number % 2], [f"user{number}@big.test"], at=number / 3, sender="app@client.test")
+    mesh.bounce_later("first", "550 5.7.1 192.0.2.10 is on a blocklist", recipient="*@big.test", at=0)
+    return mesh
+
+
+def harmful() -> Mesh:
+    """A host hangs a part of its mail, and so yields to the costlier one."""
+    mesh = open_pair()
+    for name in "ab":
+        mesh.load(name, 0.8, until=160, domains=20)
+    mesh.hang("first", "rcpt", share=0.25, since=5, until=130)
+    return mesh
+
+
+def many_recipients() -> Mesh:
+    """Large messages and single ones share a rate and a quota of recipients."""
+    mesh = open_mesh()
+    mesh.host("only", limits=["14 recipients/second", "450 recipients/day"], reply_delay_s=0.05)
+    for name in "ab":
+        mesh.relay(name, ["only"])
+        mesh.send(name, [f"{name}{number}@readers.test" for number in range(250)], at=3, sender="news@client.test")
+    mesh.load("a", 1, until=35)
+    return mesh
+
+
 REPLIES = {
     "account": partial(refusals, "554 5.7.1 Sending paused for this account", "data"),
     "account_alone": partial(refusals, "554 5.7.1 Sending paused for this account", "mail", alone=True),
@@ -246,6 +323,9 @@ REPLIES = {
 }
 CLUSTERS: dict[str, Callable[[], Mesh]] = {
     **{build.__name__: build for build in (tiers, limits, direct, chain, orders, route_sink, many_routes)},
+    **{build.__name__: build for build in (silent_domain, refused_domain, quiet, block, harmful, many_recipients)},
+    **{f"hang_{stage}": partial(hang, stage) for stage in ("rcpt", "dot")},
+    "hang_alone": partial(hang, "dot", alone=True),
     **{f"refusal_{name}": build for name, build in REPLIES.items()},
     **{f"overload_{seed}": partial(overload, seed, 1 + seed % 3) for seed in range(1, 7)},
 }

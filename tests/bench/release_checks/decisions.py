@@ -7,8 +7,10 @@ A change that only restructures the router or the scheduler must leave the recor
 belongs in a commit of its own, and the first lines that differ show where it takes effect.
 
 A record has one line for each answer of the router, each attempt and probe with its result, and each advertisement.
-Every few seconds it also has what the admin service shows: the routes, an explanation, a forecast and the graph. The
+From time to time it also has what the admin service shows: the routes, an explanation, a forecast and the graph. The
 clusters are those of `lab/recorded_clusters.py`, and some seeds of `bench custody`, which add random faults.
+
+With --routing-only, what the admin service shows may differ.
 
 The records stay in `build/decisions`. The exit code is 1 if one of them differs.
 """
@@ -25,6 +27,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -36,7 +39,7 @@ from smtp_edge.simulation.smtp.client import ModelledClient
 from smtp_edge.sinks.api import Route
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from smtpmesh.admin.v1 import admin_pb2 as pb
-from tests.bench.lab.recorded_clusters import CLUSTERS, DURATION_S
+from tests.bench.lab.recorded_clusters import CLUSTERS, DURATION_S, LONGER_S
 from tests.support.processes.releases import unpack_release
 from tests.support.simulation.random_mesh import TIERS_FROM, plan_experiment
 
@@ -44,8 +47,10 @@ ROOT = Path(__file__).resolve().parents[3]
 RECORDS = ROOT / "build" / "decisions"
 FAULT_SEEDS = range(TIERS_FROM, TIERS_FROM + 12)
 NAMES = (*CLUSTERS, *(f"faults_{seed}" for seed in FAULT_SEEDS))
-LOOK_S = 2.5
-"""The time between two rounds of admin calls."""
+LOOK_COUNT = 18
+"""The number of rounds of admin calls in a run."""
+SHOWN = "shown at "
+"""Begins each line with the answer to an admin call."""
 SHOWN_CHARACTERS_MAX = 600
 
 
@@ -55,8 +60,8 @@ def write_record(name: str, path: Path) -> None:
     with _recording(lines):
         if name in CLUSTERS:
             with CLUSTERS[name]() as mesh:
-                while mesh.now < DURATION_S:
-                    mesh.run(LOOK_S)
+                for _ in range(LOOK_COUNT):
+                    mesh.run(LONGER_S.get(name, DURATION_S) / LOOK_COUNT)
                     _ask_admin_services(mesh, lines)
             lines.append(f"arrived {mesh.ledger.arrived}; bounced {mesh.ledger.bounced}; queued {mesh.queued}")
         else:
@@ -120,7 +125,7 @@ def _ask_admin_services(mesh: Mesh, lines: list[str]) -> None:
                 answer = " ".join(str(await handler.function(node, request)).split())
             except CallError as error:
                 answer = str(error)
-            lines.append(f"{mesh.now:.1f} s at {node.settings.node.name}: {answer}")
+            lines.append(f"{SHOWN}{mesh.now:.1f} s by {node.settings.node.name}: {answer}")
 
     for relay in list(mesh.relays.values())[:2]:
         if relay.alive:
@@ -149,9 +154,13 @@ def record_all(source: Path, folder: Path, names: Sequence[str], processes: int)
         list(pool.map(record, names))
 
 
-def describe_difference(before: Path, after: Path) -> str:
+def read_record(path: Path, *, routing_only: bool) -> list[str]:
+    return [line for line in path.read_text().splitlines() if not (routing_only and line.startswith(SHOWN))]
+
+
+def describe_difference(before: Sequence[str], after: Sequence[str]) -> str:
     """Return the first line in which two records differ, or an empty string if they are identical."""
-    pairs = itertools.zip_longest(before.read_text().splitlines(), after.read_text().splitlines(), fillvalue="")
+    pairs = itertools.zip_longest(before, after, fillvalue="")
     for number, (old, new) in enumerate(pairs, 1):
         if old != new:
             equal_count = len(list(itertools.takewhile(bool, map(str.__eq__, old, new))))
@@ -176,6 +185,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit", nargs="?", default="HEAD", help="the commit to compare the working tree with")
     parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES, metavar="CLUSTER", help=", ".join(NAMES))
+    parser.add_argument("--routing-only", action="store_true", help="ignore the answers to admin calls")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--write", type=Path, metavar="FILE", help="only write the record of one cluster")
     arguments = parser.parse_args()
@@ -192,11 +202,12 @@ def main() -> int:
     record_all(source, before, [name for name in arguments.only if not (before / name).exists()], arguments.processes)
     record_all(ROOT, after, arguments.only, arguments.processes)
 
-    differences = {name: describe_difference(before / name, after / name) for name in arguments.only}
+    read = partial(read_record, routing_only=arguments.routing_only)
+    differences = {name: describe_difference(read(before / name), read(after / name)) for name in arguments.only}
     for name, difference in differences.items():
         if difference:
             print(f"{name} {difference}")
-    line_count = sum(len((after / name).read_text().splitlines()) for name in arguments.only)
+    line_count = sum(len(read(after / name)) for name in arguments.only)
     equal_count = sum(not difference for difference in differences.values())
     print(f"{equal_count} of {len(differences)} records are identical to those of {commit} ({line_count} lines)")
     return int(equal_count < len(differences))
