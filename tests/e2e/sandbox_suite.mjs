@@ -46,6 +46,8 @@ const TESTS = Object.entries({
   },
   async "a dead node"() {
     await sandbox("kill", { target: "mx1" });
+    const [dead] = (await sandbox("info")).nodes;
+    await assert.rejects(nodemailer.createTransport(dead.listeners.smtp).verify());
     await expectWay("mx2", "main");
   },
   async "no fault, and mail that nobody reads"() {

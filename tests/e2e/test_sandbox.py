@@ -53,7 +53,7 @@ def test_a_program_plays_faults_and_waits_for_mail_and_a_kill_leaves_nothing():
         call(name, "hang", "mx", "--delay=1s")
         send(address, subject="Your code")
         mail = call(name, "wait-for", "--subject=Your *", "--timeout=90s")
-        assert (mail["node"], mail["provider"], mail["unmet_faults"]) == ("mx2", "second", ["mx"])
+        assert (mail["node"], mail["provider"], mail["unmet_faults"]) == ("mx2", "second", ["mx", "mx1"])
         assert "mx1 does not answer" in call(name, "wait-for", "--timeout=0.01")["error"]
         assert call(name, "hang", "mx2") == {"error": "this command takes one of main, second, mx, not 'mx2'"}
         with start(f"--listen=127.0.0.1:{info['port']}", "--json") as (_, second):

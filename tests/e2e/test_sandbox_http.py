@@ -5,10 +5,12 @@ import http.client
 import json
 import os
 import random
+import re
 import shutil
 import smtplib
 import ssl
 import subprocess
+import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -17,14 +19,16 @@ from playwright.sync_api import expect, sync_playwright
 
 from smtp_edge.testing.ports import find_port
 from tests.conftest import PEERS
-from tests.e2e.sandboxes import call, post, request, start
+from tests.e2e.sandboxes import SANDBOX, call, post, request, start
 from tests.repository.pages import BLOCKS
+from tests.support.processes import namespaces
 from tests.support.processes.browser import CHROMIUM, launch
 from tests.support.processes.provider_faults import send
 
 TOKEN = "token-of-ci"
 NODEMAILER = PEERS / "node-nodemailer" / "usr" / "share" / "nodejs" / "nodemailer"
 SUITE = Path(__file__).with_name("sandbox_suite.mjs")
+COMPOSE = Path(__file__).parents[2] / "deploy" / "compose"
 BY_USER = """
 listener = [
   { allow_networks = ["198.51.100.0/24"] },
@@ -116,7 +120,13 @@ def test_a_refused_request_changes_nothing(box):
 def test_a_wait_fails_after_a_route_by_user_was_bypassed_but_not_at_the_right_listener(tmp_path):
     (tmp_path / "cluster.toml").write_text(BY_USER)
     port = find_port(set())
-    with start_and_wait(tmp_path / "cluster.toml", "--nodes=1", f"--listener-port=submission={port}") as box:
+    node_port = find_port({port})
+    options = [
+        f"--listener-port=submission={port}",
+        f"--listener-port=mx1/submission={node_port}",
+        "--allow-host=a,Box",
+    ]
+    with start_and_wait(tmp_path / "cluster.toml", "--nodes=1", *options) as box:
         send((box["host"], box["port"]))
         assert "matters to [[route]] billing: send to the port" in post(box, "wait-for")["error"]
         assert call(box["name"], "wait-for", "--accept-doubts")["provider"] == "main"
@@ -126,6 +136,10 @@ def test_a_wait_fails_after_a_route_by_user_was_bypassed_but_not_at_the_right_li
             client.login("billing", "anything")
             client.sendmail("shop@example.org", "ann@example.org", "Subject: invoice\r\n\r\n")
         assert post(box, "wait-for")["provider"] == "second"
+        with contextlib.closing(smtplib.SMTP("127.0.0.1", node_port, "client.test")) as client:
+            client.ehlo()
+            client.docmd("STARTTLS")
+            ssl.create_default_context(cadata=box["ca_pem"]).wrap_socket(client.sock, server_hostname="box").close()
         post(box, "send", to="ann@example.org", user="billing")
         assert post(box, "wait-for")["provider"] == "second"
 
@@ -150,6 +164,60 @@ def test_two_clicks_show_a_detour_in_the_graph(box):
             page.get_by_role("button", name=name).click()
             page.get_by_role("button", name=opposite).wait_for()
         assert post(box, "wait-for", provider="second")["unmet_faults"] == []
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="needs Debian's chromium")
+def test_the_console_shows_mail_as_text_and_charts_only_its_minutes(box):
+    markup = '<img src="http://127.0.0.1:9/pixel.png"><script>alert(1)</script>'
+    with smtplib.SMTP(box["host"], box["port"], "client.test") as client:
+        client.sendmail(
+            "shop@example.org", "ann@example.org", f"Subject: {markup}\nContent-Type: text/html\n\n{markup}"
+        )
+    post(box, "wait-for")
+    with sync_playwright() as playwright, contextlib.closing(launch(playwright)) as browser:
+        page = browser.new_page()
+        fetched = set()
+        page.on("request", lambda asked: fetched.add(urlsplit(asked.url).netloc))
+        page.goto(box["console"])
+        page.get_by_role("link", name="Mail", exact=True).click()
+        page.get_by_role("link", name=markup).click()
+        expect(page.get_by_label("Text", exact=True)).to_have_text(markup, timeout=60_000)
+        expect(page.get_by_label("Content")).to_contain_text("main, through mx1")
+        assert page.locator("main img, main script").count() == 0
+        assert fetched == {urlsplit(box["console"]).netloc}
+        with page.expect_response("**/charts?*") as answer:
+            page.get_by_role("link", name="Charts").click()
+        charts = answer.value.json()["result"]
+        assert (charts["step_s"], len(charts["starts_s"])) == (60, 10)
+
+
+@pytest.mark.skipif(bool(namespaces.unavailable()), reason="needs network namespaces")
+def test_the_compose_example_passes_from_another_network_namespace(tmp_path):
+    compose = (COMPOSE / "sandbox.yaml").read_text().replace('"', "")
+    options = re.search(r"command: \[sandbox, (.*)\]", compose)[1].split(", ")
+    environment = dict(re.findall(r"(\w*SANDBOX\w*): ([^,}]+)", compose))
+    with namespaces.Row(["box", "app"]) as row, contextlib.ExitStack() as stack:
+        command = [*row.inside("box"), *SANDBOX, *options, "--json"]
+        variables = os.environ | environment
+        process = stack.enter_context(subprocess.Popen(command, env=variables, stdout=subprocess.PIPE))
+        stack.callback(process.terminate)
+        assert json.loads(process.stdout.readline())["host"] == "127.0.0.1"
+        (tmp_path / "hosts").write_text(f"{row.host('box')} sandbox\n")
+        script = f"mount --bind {tmp_path}/hosts /etc/hosts && {sys.executable} {COMPOSE}/sandbox_test.py"
+        variables = {"PATH": os.environ["PATH"], **environment}
+        subprocess.run(
+            [*row.inside("app"), "unshare", "-m", "sh", "-c", script], env=variables, check=True, timeout=300
+        )
+
+        def ask(token=TOKEN, **headers):
+            url = f"http://{row.host('box')}:8025/{token}/sandbox/info"
+            return namespaces.call_inside(row.space("app"), lambda: request(url, None, **headers))
+
+        info = json.loads(ask()[1])
+        assert info["host"] == row.host("box")
+        assert "PRIVATE" not in info["ca_pem"]
+        assert b"--allow-host" in ask(Host="other:8025")[1]
+        assert ask(Host="sandbox:8025", Origin="http://other:8025")[0] == ask("wrong")[0] == 403
 
 
 def run_node(folder, script, **variables):

@@ -91,6 +91,19 @@ def test_a_wait_says_that_a_table_keeps_mail_from_failing_over(smtp_cluster):
     wait_until(lambda: "only the hops that a transport table" in explain(smtp_cluster), 60, "the timeout names it")
 
 
+def test_the_death_of_a_node_is_unmet_until_the_application_tries_that_node(smtp_cluster):
+    node = smtp_cluster.node("mx1")
+    node.kill()
+    send(smtp_cluster.address)
+    smtp_cluster.wait_for()
+    assert smtp_cluster.unmet_faults == ["mx1"]
+    with pytest.warns(FailoverWarning, match="never tried the dead node mx1"):
+        smtp_cluster.check_faults()
+    with pytest.raises(ConnectionRefusedError):
+        send(node.address)
+    assert smtp_cluster.unmet_faults == []
+
+
 def test_waiting_mail_survives_a_kill_of_its_node_but_not_the_loss_of_its_disk(smtp_cluster):
     for provider in smtp_cluster.providers.values():
         provider.kill()
@@ -99,6 +112,7 @@ def test_waiting_mail_survives_a_kill_of_its_node_but_not_the_loss_of_its_disk(s
     for fault in ("destroy", "kill"):
         send(node.address, subject=fault)
         getattr(node, fault)()
+        assert node.name not in smtp_cluster.unmet_faults
         node.restart()
     assert "waiting=1 " in node.run("health").stdout
     smtp_cluster.provider("main").recover()

@@ -357,7 +357,7 @@ def test_a_click_on_a_bar_lists_its_mail(cluster: JoinedCluster, page: Page) -> 
     expect(page.locator("main tbody .badge")).to_have_count(0)
     for heading, figure in (("Failures", "failed"), ("Volume", "delivered")):
         with page.expect_response(re.compile("/charts")) as answer:
-            show(page, "charts")
+            show(page, "charts?range=day")
         periods = answer.value.json()["result"]["providers"][0]["periods"]
         index = max(number for number, it in enumerate(periods) if it[figure])
         click_bar(page, f"{heading} of 127.0.0.1", index, len(periods))

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from yarl import URL
 
 from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
@@ -21,7 +24,7 @@ HOSTNAME = "sandbox.test"
 
 
 class Calls:
-    """Answers requests. `addresses` is what `info` says of the sandbox, and `on_change` is told of each fault.
+    """Answers requests. `addresses` returns those that `info` gives a caller, and `on_change` is told of each fault.
 
     A fault or a reset blocks the event loop, so that no client meets the cluster halfway through it.
     """
@@ -29,7 +32,7 @@ class Calls:
     def __init__(
         self,
         cluster: SmtpCluster,
-        addresses: Mapping[str, Any],
+        addresses: Callable[[URL | None], Answer],
         on_change: Callable[[str], None],
         *,
         accept_doubts: bool,
@@ -39,16 +42,18 @@ class Calls:
         self._on_change = on_change
         self._accept_doubts = accept_doubts
         self._tls = create_client_context(Path(cluster.ca_file))
+        certificate = x509.load_pem_x509_certificate(Path(cluster.ca_file).read_bytes())  # the file also has the key
+        self._ca_pem = certificate.public_bytes(Encoding.PEM).decode()
         self._waits: set[asyncio.Task[Mail]] = set()
         self._is_general_address_used = False
         self._reported_count = 0
 
-    async def answer(self, method: str, arguments: object) -> Answer:
-        """Return the result of a request, or else its `error`."""
+    async def answer(self, method: str, arguments: object, url: URL | None = None) -> Answer:
+        """Return the result of a request, or else its `error`. `url` is that of a request by HTTP."""
         try:
             match call := parse_call(method, arguments):
                 case Info():
-                    return self.describe()
+                    return self.describe(url)
                 case ListMail():
                     return {"mail": list(map(describe_mail, self._cluster.mail))}
                 case Send():
@@ -72,14 +77,14 @@ class Calls:
         self._reported_count += len(arrived)
         return list(map(describe_mail, arrived))
 
-    def describe(self) -> Answer:
+    def describe(self, url: URL | None = None) -> Answer:
         """Return the addresses, the nodes and the providers of the sandbox."""
         cluster = self._cluster
         return {
-            **self._addresses,
+            **self._addresses(url),
             "ca_file": cluster.ca_file,
+            "ca_pem": self._ca_pem,
             "send_options": list(cluster.send_options),
-            "nodes": list(map(_describe_node, cluster.nodes.values())),
             "providers": list(cluster.providers),
             "left_out": list(cluster.left_out),
             "doubts": self._list_doubts(),
@@ -90,8 +95,9 @@ class Calls:
     def describe_bypass(self) -> str:
         """Return why the general address does not do for this configuration, and the remedy."""
         names = list(self._cluster.listener_terms)
+        port = self._addresses(None)["port"]
         return (
-            f"port {self._addresses['port']} leads to the listener {names[0]}, but the user or listener matters to "
+            f"port {port} leads to the listener {names[0]}, but the user or listener matters to "
             f"{', '.join(self._cluster.bypassed)}: send to the port that `info` gives for your application's listener "
             f"({', '.join(names)})"
         )
@@ -182,8 +188,3 @@ def _check_address(address: str) -> None:
         parse_mailbox(address)
     except SyntaxFault as fault:
         raise ValueError(f"{address!r} is not an address: {fault}") from None
-
-
-def _describe_node(node: Node) -> Answer:
-    listeners = {name: address._asdict() for name, address in node.listeners.items()}
-    return {"name": node.name, "is_running": node.is_running, "config": str(node.config), "listeners": listeners}

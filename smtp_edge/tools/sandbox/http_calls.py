@@ -5,13 +5,16 @@ The body is a JSON object with the arguments, or empty. The answer is the object
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from http import HTTPStatus
 
 import msgspec
 from aiohttp import web
 
+from smtp_edge.config.values.networks import parse_address
 from smtp_edge.tools.sandbox.arguments import CALLS
 from smtp_edge.tools.sandbox.calls import Calls
+from smtp_edge.tools.web.access import TokenGate
 from smtp_edge.tools.web.server import HEADERS
 
 PATH = "sandbox/{command}"
@@ -20,6 +23,18 @@ METHODS = {method.replace("_", "-"): method for method in CALLS}
 READING = ("info", "mail")
 """The commands that change nothing, and so also take GET."""
 BODY_BYTES_MAX = 64 * 1024
+
+
+class SandboxGate(TokenGate):
+    """Also admits requests for the listed `hosts` and for IP addresses, which DNS rebinding cannot bring about."""
+
+    def __init__(self, token: str, hosts: Collection[str]) -> None:
+        super().__init__(token, read_only=False)
+        self._hosts = {"localhost", *hosts}
+
+    def check_host(self, host: str) -> None:
+        if host.lower().removesuffix(".") not in self._hosts and parse_address(host) is None:
+            raise web.HTTPForbidden(text="the sandbox needs this host name in --allow-host or SMTPMESH_SANDBOX_HOSTS")
 
 
 async def answer_request(calls: Calls, request: web.Request) -> web.Response:
@@ -40,7 +55,7 @@ async def answer_request(calls: Calls, request: web.Request) -> web.Response:
         return _refuse(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the body must be smaller than {BODY_BYTES_MAX} bytes")
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         return _refuse(HTTPStatus.BAD_REQUEST, f"the body is not valid: {error}")
-    answer = await calls.answer(METHODS[command], arguments)
+    answer = await calls.answer(METHODS[command], arguments, request.url)
     if "error" in answer:
         return _refuse(HTTPStatus.BAD_REQUEST, answer["error"])
     return web.json_response(answer, headers=HEADERS)

@@ -28,16 +28,26 @@ class Ports:
         self.listeners = {name: self._open_listener(port) for name, port in listener_ports.items()}
         self.general = self._open(listen, "--listen") if listen else self._open_usual()
         self.is_moved = listen is None and get_address(self.general) != USUAL_ADDRESS
-        # The console admits only browsers that call it by a loopback name, as they do a container's published port.
+        self.of_nodes: dict[tuple[str, str], socket.socket] = {}
+        """The ports that lead to one node, by node and listener. Without one, clients use the node's own port."""
         console = self._base if self._base.is_wildcard else USUAL_ADDRESS
         self.console = self._open(console.with_port(console_port), "--console-port")
 
-    def complete_listeners(self, names: Collection[str]) -> None:
-        """Give a free port to each of the cluster's listeners that has none. Raises ExplainedError."""
-        for name in self.listeners:
-            if name not in names:
-                raise ExplainedError(f"--listener-port: there is no listener {name!r}; there are: {', '.join(names)}")
-        self.listeners = {name: self.listeners.get(name) or self._open_listener(0) for name in names}
+    def complete_listeners(self, names: Collection[str], nodes: Collection[str]) -> None:
+        """Give a free port to each of the cluster's listeners that has none. Raises ExplainedError.
+
+        The nodes listen on loopback, so each gets ports of its own too if other machines can reach the sandbox.
+        """
+        of_nodes = {f"{node}/{name}": (node, name) for node in nodes for name in names}
+        known = [*names, *of_nodes]
+        fixed = self.listeners
+        for name in fixed:
+            if name not in known:
+                raise ExplainedError(f"--listener-port: there is no listener {name!r}; there are: {', '.join(known)}")
+        self.listeners = {name: fixed.get(name) or self._open_listener(0) for name in names}
+        for name, key in of_nodes.items():
+            if name in fixed or not self._base.is_local:
+                self.of_nodes[key] = fixed.get(name) or self._open_listener(0)
 
     def _open_listener(self, port: int) -> socket.socket:
         return self._open(self._base.with_port(port), "--listener-port")

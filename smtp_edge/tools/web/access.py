@@ -67,14 +67,18 @@ class TokenGate:
         self._visitor = Visitor("", not read_only, is_mail_reader=True)
 
     async def admit(self, request: web.Request) -> Visitor:
-        if request.url.host not in ("127.0.0.1", "localhost", "::1"):
-            raise web.HTTPForbidden(text="this page is served to this machine only")
+        self.check_host(request.url.host or "")
         _check_origin(request, f"http://{request.host}")
         if self._is_token(request.query.get("token", "")):
             raise web.HTTPFound(f"/{self._token}/", headers={"Cache-Control": "no-store"})
         if not self._is_token(request.match_info.get("token", "")):
             raise web.HTTPForbidden(text="open the whole address that was printed at the start, with its token")
         return self._visitor
+
+    def check_host(self, host: str) -> None:
+        """Raise HTTPForbidden unless the console may be called by this name or address."""
+        if host not in ("127.0.0.1", "localhost", "::1"):
+            raise web.HTTPForbidden(text="this page is served to this machine only")
 
     def _is_token(self, given: str) -> bool:
         return secrets.compare_digest(given.encode("utf-8", "replace"), self._token.encode())

@@ -10,6 +10,12 @@ from smtp_edge.tools.web.nodes import Json
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
+def list_periods(step_s: int, count: int, now_s: float) -> range:
+    """Return the beginnings of `count` periods, of which the last contains `now_s`."""
+    end_s = (int(now_s) // step_s + 1) * step_s
+    return range(end_s - count * step_s, end_s, step_s)
+
+
 def build_charts(points: Iterable[pb.SeriesPoint], starts_s: range, names: Iterable[str] = ()) -> Json:
     """Return the figures of each provider, in total and for each of the periods that begin at `starts_s`.
 

@@ -15,6 +15,7 @@ import { number, time } from "./format.js";
 import { loadSandbox } from "./sandbox.js";
 import * as charts from "./views/charts.js";
 import * as day from "./views/day.js";
+import * as mail from "./views/mail.js";
 import * as message from "./views/message.js";
 import * as nodes from "./views/nodes.js";
 import * as outages from "./views/outages.js";
@@ -28,7 +29,7 @@ import * as senders from "./views/senders.js";
 import * as suppressed from "./views/suppressed.js";
 import { badge, button, empty, notice, prose } from "./widgets.js";
 
-const MENU = { overview, outages, search, queue, senders, suppressed, charts, day, routes, providers, nodes };
+const MENU = { overview, mail, outages, search, queue, senders, suppressed, charts, day, routes, providers, nodes };
 const VIEWS = new Map(Object.entries({ ...MENU, message, provider, limits: providers })); // bookmarks may name `limits`
 const SILENCE_SECONDS = 30; // a poll takes longer than 10 seconds if a node hangs
 const RECONNECT_SECONDS = 10;
@@ -153,6 +154,7 @@ function showTop() {
 }
 
 function showMenuItem(name) {
+  if (name === "mail" && !cluster?.is_sandbox) return null;
   const counts = cluster && {
     overview: [listProblems(cluster).length, LEVEL_TONES[cluster.findings[0]?.level]],
     queue: [cluster.totals.waiting + cluster.totals.held, "dim"],

@@ -130,8 +130,10 @@ export function tabs(label, items) {
     items.map(([text, href, isCurrent]) => h("a", { key: href, href, "aria-current": isCurrent && "true" }, text)));
 }
 
-/** Show the tabs that choose how far a view looks back. */
-export function rangeTabs(view, query) {
-  return tabs("Range", ["hour", "day", "week"].map(
-    range => [`Last ${range}`, address(view, { ...query, range }), range === (query.range ?? "day")]));
+/** Show the tabs that choose how far a view looks back. `automatic` names the tab of a view that can choose by itself. */
+export function rangeTabs(view, query, automatic = "") {
+  const current = query.range ?? (automatic ? "" : "day");
+  const tab = (text, range) => [text, address(view, { ...query, range }), range === current];
+  const ranges = ["hour", "day", "week"].map(range => tab(`Last ${range}`, range));
+  return tabs("Range", automatic ? [tab(automatic, ""), ...ranges] : ranges);
 }

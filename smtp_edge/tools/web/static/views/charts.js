@@ -7,8 +7,8 @@ import { bound, count, minute, names, number, period, time } from "../format.js"
 import { card, empty, link, rangeTabs } from "../widgets.js";
 
 export const title = "Charts";
-export const refreshSeconds = query => ({ hour: 10, week: 300 })[query.range] ?? 60;
-export const load = query => get("charts", query);
+export const refreshSeconds = query => ({ hour: 10, day: 60, week: 300 })[query.range] ?? 30;
+export const load = query => get("charts", { range: "auto", ...query });
 
 const NAMES = new Map([["mx", "MX hosts"], ["", "Counted by an earlier release"]]);
 const QUICK_BUCKETS = 4; // up to 3 s: the scale always reaches that far, and no such period is called slow
@@ -16,9 +16,9 @@ const SHADES = { bad: "outage", warn: "out of quota", info: "drained", dim: "not
 const RUNS_MAX = 2;
 
 export function show({ query, data }) {
-  const current = query.range ?? "day";
+  const current = query.range ?? "week";
   return [
-    rangeTabs("charts", query),
+    rangeTabs("charts", query, "Recent mail"),
     data && !data.providers.length && empty(`No provider had mail in the last ${current}.`),
     data?.providers.length > 0 && [
       h("p.dim", "The delay counts from acceptance at the first node. Outages are shaded. Click a bar to list its mail."),
