@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import smtplib
 import subprocess
 from collections.abc import Iterator
@@ -128,6 +129,7 @@ def test_a_mail_store_answers_for_each_recipient(folder: Path) -> None:
         wait_until(lambda: read_reports(cluster), 20, "the report")
         (stored,) = mailbox(folder, "ann")
         assert b"Subject: for three" in stored.read_bytes()
+        assert b"X-Original-To" not in stored.read_bytes()
         assert mailbox(folder, "bob") == []
         (report,) = read_reports(cluster)
         assert report["recipients"] == [SENDER]
@@ -157,3 +159,17 @@ def test_one_is_over_quota_and_tried_again_while_the_other_has_the_mail(folder: 
         wait_until(lambda: calls.waiting("relay A") == 0, 20, "an empty queue")
         assert (len(mailbox(folder, "ann")), len(mailbox(folder, "bob"))) == (1, 1)
         assert read_reports(cluster) == [], "nobody is told of what went well in the end"
+
+
+def test_each_copy_names_only_the_address_that_was_written_for_it(folder: Path) -> None:
+    (folder / "aliases").write_text("sales@box.test: ann@box.test\n")
+    with dovecot(folder / "dovecot") as socket:
+        settings = SETTINGS.format(socket=socket).replace("[[route]]", "recipients_max = 1\n[[route]]")
+        settings += f'[[sink]]\nuse = "aliases"\nwith.path = "{folder}/aliases"\n'
+        with Cluster(folder / "c", relays=("A",), hosts=(), external={"dead": 1}, settings=settings) as cluster:
+            cluster.start()
+            with smtplib.SMTP(*cluster.relays["relay A"].smtp, timeout=20) as client:
+                client.sendmail(SENDER, ["sales@box.test", "bob@box.test"], b"Subject: x\r\n\r\n")
+            wait_until(lambda: mailbox(folder, "ann") and mailbox(folder, "bob"), 20, "both copies")
+    named = [re.findall("X-Original-To: (.*)", mailbox(folder, name)[0].read_text()) for name in ("ann", "bob")]
+    assert named == [["sales@box.test"], ["bob@box.test"]]

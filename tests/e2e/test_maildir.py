@@ -70,7 +70,8 @@ def test_dovecot_shows_the_mail_in_the_right_folder(folder: Path) -> None:
         wait_until(lambda: fetch(port, "bob", "lists/python"), 20, "the message in bob's folder")
         (stored,) = fetch(port, "bob", "lists/python")
         assert stored.startswith(
-            b"Return-Path: <sue@demo.test>\r\nDelivered-To: bob+lists.python@box.test\r\nReceived: "
+            b"Return-Path: <sue@demo.test>\r\nDelivered-To: bob+lists.python@box.test\r\n"
+            b"X-Original-To: bob+lists.python@box.test\r\nReceived: "
         )
         assert stored.endswith(text)
         assert fetch(port, "bob", "INBOX") == []

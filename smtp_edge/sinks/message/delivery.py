@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from smtp_edge.base.smtp.dot_stuffing import Unstuff
@@ -25,10 +25,12 @@ class Delivery:
     attempts: int
     """The number of earlier attempts to deliver this message to these recipients."""
     client: str
-    """Address, HELO name and user of the submitting client, separated by blanks."""
+    """Address, HELO name and user of the submitting client, separated by blanks. After an alias: the address."""
     _content: Content
     _received: bytes
     """The Received header that this node adds, in dot-stuffed form."""
+    _sources: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False)
+    """The addresses of the client that have led to each recipient, if sinks have changed any."""
 
     @property
     def size_bytes(self) -> int:
@@ -43,6 +45,10 @@ class Delivery:
     def key_of(self, recipient: Recipient) -> str:
         """Return an id for one recipient's copy of the message, by which a sink can recognise a retry of that copy."""
         return f"{self.key}/{recipient.address}"
+
+    def original_of(self, recipient: Recipient) -> str:
+        """Return the first address that the client gave for a recipient, before any rewriting, alias or list."""
+        return self._sources.get(recipient.address, [recipient.address])[0]
 
     async def content(self) -> AsyncIterator[bytes]:
         """Yield the whole message in chunks, with this node's trace field first and without stuffed dots.

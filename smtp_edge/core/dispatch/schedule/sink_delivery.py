@@ -24,6 +24,7 @@ import structlog
 from router.decision import OutcomeKind
 from router.reading import About, Reading, Stage
 from smtp_edge.base.smtp.address import parse_mailbox
+from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.core.send.attempt import AttemptResult
@@ -127,9 +128,10 @@ def _describe(claim: Claim, content: Content) -> Delivery:
         narrowed(entry.envelope, delivery.recipients),
         entry.received_at,
         delivery.attempts,
-        entry.client,
+        entry.submitter.partition(" ")[0] if entry.client.startswith(EXPANSION) else entry.client,
         content,
         entry.received_field,
+        entry.original.trace_back() if entry.original else {},
     )
 
 

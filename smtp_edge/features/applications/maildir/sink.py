@@ -1,8 +1,7 @@
 """The `maildir` sink, which delivers to Maildir++ mailboxes and refuses unknown recipients at RCPT.
 
 A message is synced to disk before the reply, and is stored exactly once even if the node crashes. The only exception is
-when a reader moves or deletes the message before the restarted node retries it. Lines end with LF, as Maildir readers
-expect, except in BINARYMIME messages, which stay unchanged.
+when a reader moves or deletes the message before the restarted node retries it.
 
 Manual: docs/builtin-sinks.md.
 """
@@ -12,14 +11,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal, TypeVar, TypeVarTuple, Unpack
 
 import structlog
 
-from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
+from smtp_edge.envelope import Client, Envelope, Recipient
+from smtp_edge.features.applications.local_copy import build_local_copy
 from smtp_edge.features.applications.maildir.files import (
     Incoming,
     add_to_maildirsize,
@@ -38,8 +38,6 @@ from smtp_edge.sinks.api import Delivery, Reject, Sink, TempFail, Verdict
 
 log = structlog.get_logger()
 
-WRITE_BYTES = 256 * 1024
-"""The approximate number of bytes that are written to a file at once."""
 STORED = Reply(250, "stored", "2.0.0")
 UNKNOWN = Reject("no such mailbox", 550, "5.1.1")
 FULL_FOR_NOW = Reply(452, "the mailbox is full", "4.2.2")
@@ -136,7 +134,7 @@ class Maildir(Sink):
         incoming = Incoming(folder, base_name(key, delivery.received_at), self._mode)
         try:
             await self._run(self._begin, incoming, mailbox, folder)
-            async with contextlib.aclosing(_pieces(delivery, recipient)) as pieces:
+            async with contextlib.aclosing(build_local_copy(delivery, recipient)) as pieces:
                 async for piece in pieces:
                     await self._run(incoming.write, piece)
             await self._run(incoming.commit)
@@ -187,27 +185,6 @@ def _is_there(digest: str, mailbox: Path, folder: Path) -> bool:
     if file:
         sync(file.parent)
     return bool(file)
-
-
-async def _pieces(delivery: Delivery, recipient: Recipient) -> AsyncGenerator[bytes, None]:
-    """Yield the content of a recipient's message file in pieces of about `WRITE_BYTES`. Raises MailDataLost."""
-    fields = f"Return-Path: <{delivery.envelope.sender}>\r\nDelivered-To: {recipient.address}\r\n"
-    binary = delivery.envelope.body_type is BodyType.BINARY_MIME
-    piece = [fields.encode("utf-8", "surrogateescape")]
-    length = 0
-    async for chunk in delivery.content():
-        piece.append(chunk)
-        length += len(chunk)
-        if length >= WRITE_BYTES and not chunk.endswith(b"\r"):
-            yield _join(piece, binary)
-            piece = []
-            length = 0
-    yield _join(piece, binary)
-
-
-def _join(piece: Sequence[bytes], binary: bool) -> bytes:
-    joined = b"".join(piece)
-    return joined if binary else joined.replace(b"\r\n", b"\n")
 
 
 def _record_failure(recipient: Recipient, error: OSError) -> None:

@@ -21,8 +21,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.envelope import Client, Envelope, Recipient
+from smtp_edge.features.applications import local_copy
 from smtp_edge.features.applications.maildir import files as maildir_files
-from smtp_edge.features.applications.maildir import sink as maildir
 from smtp_edge.features.applications.maildir.names import MailboxFolder, MailboxLayout, folder_name
 from smtp_edge.features.applications.maildir.sink import Maildir
 from smtp_edge.sinks.api import TempFail
@@ -178,7 +178,10 @@ async def test_mail_to_a_folder_that_is_there_goes_into_it_whatever_the_case(she
     (ann / ".Lists.Python").mkdir()
     assert await codes(shelf.sink, await delivery_of("ann+lists.python@box.test")) == [250]
     (mail,) = mails_in(ann / ".Lists.Python")
-    assert mail.startswith(b"Return-Path: <sender@example.net>\nDelivered-To: ann+lists.python@box.test\nReceived: ")
+    assert mail.startswith(
+        b"Return-Path: <sender@example.net>\nDelivered-To: ann+lists.python@box.test\n"
+        b"X-Original-To: ann+lists.python@box.test\nReceived: "
+    )
     assert mails_in(ann) == []
 
 
@@ -265,7 +268,7 @@ async def test_lines_end_as_readers_of_maildirs_expect(
     shelf: MaildirShelf, monkeypatch: pytest.MonkeyPatch, subject: bytes
 ) -> None:
     """Also where a line end is in two pieces of the message."""
-    monkeypatch.setattr(maildir, "WRITE_BYTES", 1)
+    monkeypatch.setattr(local_copy, "WRITE_BYTES", 1)
     text = b"Subject: " + subject + b"\r\n\r\n" + b"\r\n" * 200_000
     assert await codes(shelf.sink, await delivery_of(ANN, text=text)) == [250]
     (mail,) = mails_in(shelf.root / "box.test" / "ann")

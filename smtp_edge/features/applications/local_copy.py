@@ -1,0 +1,38 @@
+"""Builds a recipient's copy of a message in the form that mailboxes and local programs expect.
+
+The envelope is recorded in header fields. Lines end with LF, except in BINARYMIME messages, which stay unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+
+from smtp_edge.sinks.api import BodyType, Delivery, Recipient
+
+WRITE_BYTES = 256 * 1024
+"""The approximate number of bytes that are written to a file at once."""
+
+
+async def build_local_copy(delivery: Delivery, recipient: Recipient) -> AsyncGenerator[bytes, None]:
+    """Yield a recipient's copy in pieces of about `WRITE_BYTES`. Raises MailDataLost."""
+    fields = (
+        f"Return-Path: <{delivery.envelope.sender}>\r\n"
+        f"Delivered-To: {recipient.address}\r\n"
+        f"X-Original-To: {delivery.original_of(recipient)}\r\n"
+    )
+    binary = delivery.envelope.body_type is BodyType.BINARY_MIME
+    piece = [fields.encode("utf-8", "surrogateescape")]
+    length = 0
+    async for chunk in delivery.content():
+        piece.append(chunk)
+        length += len(chunk)
+        if length >= WRITE_BYTES and not chunk.endswith(b"\r"):
+            yield _join(piece, binary)
+            piece = []
+            length = 0
+    yield _join(piece, binary)
+
+
+def _join(piece: Sequence[bytes], binary: bool) -> bytes:
+    joined = b"".join(piece)
+    return joined if binary else joined.replace(b"\r\n", b"\n")
