@@ -71,6 +71,7 @@ APT_PEERS = {
     "sshd": "openssh-server",
     "dot": "graphviz",
     "msmtp": "msmtp",
+    "mlmmj-receive": "mlmmj",
     "clamd": "clamav-daemon",
     "clamav-milter": "clamav-milter",
     "opendkim": "opendkim",

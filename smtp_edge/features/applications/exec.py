@@ -1,8 +1,11 @@
-"""The `exec` sink, which pipes each message to a program and takes the verdict from its exit code.
+"""The `exec` sink, which gives each message to a program that filters or delivers it.
 
 The exit codes are those of sysexits.h. As with Postfix's pipe(8), output that begins with an enhanced status code
-(`5.7.1 no spam`) takes precedence over a non-zero exit code. The sink fails if the program writes more than
-`OUTPUT_BYTES_MAX`, or does not exit before the timeout. The program's whole process group is then killed.
+(`5.7.1 no spam`) takes precedence over a non-zero exit code. After a timeout, the program's process group is killed.
+
+A filter has only a verdict to give, so it fails if it writes more than `OUTPUT_BYTES_MAX`, and its children end with
+it. A delivery has effects, so neither applies there. Its input is a file, because with a pipe the program would take a
+crash of the node for the end of the message.
 
 Manual: docs/builtin-sinks.md.
 """
@@ -11,13 +14,29 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import signal
-from collections.abc import Sequence
+import stat
+import tempfile
+from collections.abc import Mapping, Sequence
+from typing import IO, Literal
 
 from smtp_edge.base.runtime.programs import running
-from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
+from smtp_edge.features.applications.local_copy import build_local_copy
+from smtp_edge.sinks.api import (
+    Delivery,
+    Message,
+    OutsideServer,
+    Recipient,
+    Reject,
+    Reply,
+    Sink,
+    TempFail,
+    Verdict,
+    offload,
+)
 from smtp_edge.sinks.message.fields import split_header
 
 OUTPUT_BYTES_MAX = 64 * 1024
@@ -26,6 +45,17 @@ REFUSES = {65, 69, 77}
 """The exit codes that refuse a message: EX_DATAERR, EX_UNAVAILABLE and EX_NOPERM."""
 TEMPFAIL = 75
 """The exit code EX_TEMPFAIL, which defers a message."""
+BOUNCES = {
+    os.EX_DATAERR: "5.6.0",
+    os.EX_NOUSER: "5.1.1",
+    os.EX_NOHOST: "5.1.2",
+    os.EX_UNAVAILABLE: "5.3.0",
+    os.EX_NOPERM: "5.7.0",
+}
+"""The exit codes that bounce a delivery. The others mean a fault of the program or the machine, which can be fixed."""
+READ_EVERY_S = 0.02
+"""How often the standard error of a delivery is read. With a shorter time, a flood of it would cost more CPU."""
+DELIVERED = Reply(250, "delivered", "2.0.0")
 REFUSED = "the message was refused"
 """The text of a permanent refusal if the program gives none."""
 LATER = "try again later"
@@ -39,14 +69,17 @@ class ExecError(Exception):
 
 
 class Exec(Sink):
-    """A sink that lets an external program filter each message. Raises ValueError for invalid settings.
+    """A sink that lets an external program filter or deliver each message. Raises ValueError for invalid settings.
 
     Settings:
         command: The program's absolute path and its arguments.
         processes_max: Programs that run at the same time.
+        mode: `filter` asks the program before a message is accepted. `deliver` gives it the mail of a route.
     """
 
-    def __init__(self, command: Sequence[str], processes_max: int = 10) -> None:
+    def __init__(
+        self, command: Sequence[str], processes_max: int = 10, mode: Literal["filter", "deliver"] = "filter"
+    ) -> None:
         if not command:
             raise ValueError('command must be a list of strings, such as ["/usr/local/bin/judge", "--strict"]')
         if not os.path.isabs(command[0]):
@@ -55,6 +88,13 @@ class Exec(Sink):
             raise ValueError("processes_max must be at least 1")
         self._command = tuple(command)
         self._turns = asyncio.Semaphore(processes_max)
+        self._program = OutsideServer(command[0], math.inf)
+        """Has the time limit of a delivery, which the node sets just below the sink's `timeout`."""
+        self.events = ("data",)
+        if mode == "deliver":
+            _refuse_world_writable(command[0])
+            self.events = ("deliver",)
+            self.outside_servers = (self._program,)
 
     async def start(self) -> None:
         """Check that the program is executable. Raises ExecError."""
@@ -108,11 +148,38 @@ class Exec(Sink):
                 output = await _read(process.stdout)
                 return await process.wait(), output
             finally:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)  # with its children
+                _kill_group(process)
                 feeding.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
                     await feeding
+
+    async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
+        """Run the program once for each recipient, side by side, so that each has a result of its own."""
+        async with asyncio.TaskGroup() as group:
+            runs = [group.create_task(self._deliver_to(delivery, one)) for one in delivery.envelope.recipients]
+        return [run.result() for run in runs]
+
+    async def _deliver_to(self, delivery: Delivery, recipient: Recipient) -> Reply:
+        errors = bytearray()
+        try:
+            async with asyncio.timeout(self._program.timeout_s), self._turns:
+                await offload(_refuse_world_writable, self._command[0])
+                with tempfile.TemporaryFile(dir=self.node.data_dir) as copy:
+                    await _write_copy(copy, delivery, recipient)
+                    code = await _run_on_file(self._command, copy, _describe_delivery(delivery, recipient), errors)
+        except TimeoutError:
+            return _build_reply("4.3.0", "the program did not end in time", _quote(errors))
+        except (OSError, ValueError) as error:
+            return _build_reply("4.3.0", "the program cannot be run", str(error))
+        return _judge_delivery(code, _quote(errors))
+
+
+def _kill_group(process: asyncio.subprocess.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+# -- filtering ---------------------------------------------------------------------------------------------------------
 
 
 def _judge(code: int, text: str) -> Verdict | None:
@@ -158,3 +225,82 @@ def _environment(message: Message) -> dict[str, str]:
         "SMTPMESH_LISTENER": client.listener,
         "SMTPMESH_SIZE": str(message.size_bytes),
     }
+
+
+# -- delivering --------------------------------------------------------------------------------------------------------
+
+
+def _refuse_world_writable(program: str) -> None:
+    """Raise ValueError if any user can change the program, or replace it in its folder."""
+    target = os.path.realpath(program)
+    for path in filter(os.path.exists, (target, os.path.dirname(target), os.path.dirname(program))):
+        mode = os.stat(path).st_mode
+        is_sticky_folder = stat.S_ISDIR(mode) and mode & stat.S_ISVTX
+        if mode & stat.S_IWOTH and not is_sticky_folder:
+            raise ValueError(f"{path} is world-writable; run `chmod o-w` on it")
+
+
+def _describe_delivery(delivery: Delivery, recipient: Recipient) -> dict[str, str]:
+    """Return the environment of the program."""
+    return {
+        "PATH": PATH,
+        "SMTPMESH_SENDER": delivery.envelope.sender,
+        "SMTPMESH_RECIPIENTS": recipient.address,
+        "SMTPMESH_ORIGINAL_RECIPIENT": delivery.original_of(recipient),
+        "SMTPMESH_KEY": delivery.key_of(recipient),
+        "SMTPMESH_SIZE": str(delivery.size_bytes),
+    }
+
+
+async def _write_copy(file: IO[bytes], delivery: Delivery, recipient: Recipient) -> None:
+    """Write a recipient's copy, and rewind the file. Raises OSError or MailDataLost."""
+    async with contextlib.aclosing(build_local_copy(delivery, recipient)) as pieces:
+        async for piece in pieces:
+            await offload(file.write, piece)
+    await offload(file.flush)
+    os.lseek(file.fileno(), 0, os.SEEK_SET)
+
+
+async def _run_on_file(command: Sequence[str], file: IO[bytes], env: Mapping[str, str], errors: bytearray) -> int:
+    """Run a program, add the start of its standard error to `errors`, and return its exit code. Raises OSError.
+
+    The pipe is not asyncio's, which would also wait for children that go on in the background.
+    """
+    reading, writing = os.pipe()
+    os.set_blocking(reading, False)
+    with os.fdopen(reading, "rb", 0) as pipe, os.fdopen(writing, "wb", 0) as stderr:
+        async with running(
+            command, stdin=file, stdout=asyncio.subprocess.DEVNULL, stderr=stderr, env=env, start_new_session=True
+        ) as process:
+            ended = asyncio.create_task(process.wait())
+            try:
+                while not ended.done():
+                    await asyncio.wait([ended], timeout=READ_EVERY_S)
+                    errors += pipe.read(OUTPUT_BYTES_MAX) or b""
+                    del errors[TEXT_MAX:]
+                return ended.result()
+            except asyncio.CancelledError:
+                _kill_group(process)
+                raise
+
+
+def _quote(errors: bytearray) -> str:
+    """Return a program's output as one printable line."""
+    line = " ".join(errors.decode("utf-8", "replace").split())
+    return "".join(filter(str.isprintable, line))
+
+
+def _judge_delivery(code: int, text: str) -> Reply:
+    """Translate an exit code, which is negative after a signal, and the standard error into a reply."""
+    if code == 0:
+        return DELIVERED
+    if code < 0:
+        return _build_reply("4.3.0", f"the program was killed by signal {-code}", text)
+    status = BOUNCES.get(code, "4.3.0")
+    if match := _STATUS.fullmatch(text):
+        status, text = match.groups()
+    return _build_reply(status, f"the program ended with {code}", text)
+
+
+def _build_reply(status: str, cause: str, text: str) -> Reply:
+    return Reply(550 if status[0] == "5" else 451, f"{cause}: {text}" if text else cause, status)

@@ -300,5 +300,5 @@ def _explain_transport(command: str) -> str:
     if command in ("local", "virtual"):
         return 'writes to mailboxes (for LMTP or Maildir, see "Local mail" in `smtpmesh docs postfix`)'
     if command == "pipe":
-        return "runs a program (use LMTP or the webhook sink)"
+        return "runs a program (use the exec sink)"
     return f"uses {command}(8)" if command else "is not in master.cf"

@@ -17,7 +17,8 @@ import pytest
 from smtp_edge.base.runtime.programs import running
 from smtp_edge.features.applications.exec import OUTPUT_BYTES_MAX, Exec, _feed
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
-from smtp_edge.sinks.testing import Outcome, ask
+from smtp_edge.sinks.testing import FakeNode, Outcome, ask, deliver
+from tests.support.processes.scene import wait_until
 from tests.waiting import LIMIT_S
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n.dot\r\n"
@@ -164,3 +165,64 @@ async def test_a_program_that_is_not_there_keeps_the_node_from_starting() -> Non
     with pytest.raises(SinkError, match="/nowhere/judge is not an executable program"):
         await SinkChain([Binding("exec", Exec(["/nowhere/judge"]))]).start()
     assert os.access("/bin/sh", os.X_OK)
+
+
+async def pipe(directory, text, mail=MAIL, timeout_s=60, **envelope):
+    """Deliver a message to a script that runs in `directory`, and return the replies."""
+    sink = Exec([script(directory, f"cd {directory}\n{text}")], mode="deliver")
+    await SinkChain([Binding("exec", sink, timeout_s=timeout_s)]).start(lambda _: FakeNode(directory))
+    return await deliver(sink, mail, **envelope)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sender", ["", "-f@x.test", '"$(touch ran) `touch ran`\'; x"@x.test'])
+async def test_each_recipient_gets_a_local_copy_and_the_sender_stays_text(tmp_path, sender):
+    text = '{ printf "%s %s\\n" $# "$SMTPMESH_SENDER"; cat; } > "$SMTPMESH_RECIPIENTS"'
+    assert await pipe(tmp_path, text, sender=sender, recipients=["a@x", "b@x"]) == ("250 2.0.0 delivered",) * 2
+    assert (tmp_path / "b@x").read_bytes().decode() == (
+        f"0 {sender}\nReturn-Path: <{sender}>\nDelivered-To: b@x\nX-Original-To: b@x\nSubject: x\n\nhello\n.dot\n"
+    )
+    assert sorted(os.listdir(tmp_path)) == ["a@x", "b@x", "judge"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "reply"),
+    [
+        ("head -c 300000 /dev/zero; head -c 300000 /dev/zero >&2", "250 2.0.0 delivered"),
+        ("echo no such >&2; echo list >&2; exit 67", "550 5.1.1 the program ended with 67: no such list"),
+        ("exit 75", "451 4.3.0 the program ended with 75"),
+        ("exit 78", "451 4.3.0 the program ended with 78"),
+        ("echo 4.2.2 full >&2; exit 77", "451 4.2.2 the program ended with 77: full"),
+        ("echo 5.1.1 >&2; kill -9 $$", "451 4.3.0 the program was killed by signal 9: 5.1.1"),
+    ],
+)
+async def test_the_exit_code_decides_a_delivery_that_is_not_even_read(tmp_path, text, reply):
+    assert await pipe(tmp_path, text, MAIL * 10_000) == (reply,)
+
+
+@pytest.mark.slow
+async def test_a_hang_defers_only_its_own_recipient(tmp_path):
+    text = '[ "$SMTPMESH_RECIPIENTS" = b@x ] || { echo locked >&2; sleep 60; }'
+    replies = await pipe(tmp_path, text, timeout_s=3, recipients=["a@x", "b@x"])
+    assert replies == ("451 4.3.0 the program did not end in time: locked", "250 2.0.0 delivered")
+
+
+@pytest.mark.slow
+async def test_a_delivery_neither_awaits_nor_kills_work_in_the_background(tmp_path):
+    text = "timeout 60 sh -c 'until [ -e go ]; do sleep 0.01; done; touch done' &"
+    assert await pipe(tmp_path, text) == ("250 2.0.0 delivered",)
+    (tmp_path / "go").touch()
+    await asyncio.to_thread(wait_until, (tmp_path / "done").exists, 30, "the child's work")
+
+
+@pytest.mark.parametrize("name", ["judge", "."])
+async def test_a_world_writable_program_may_filter_but_not_deliver(tmp_path, name):
+    command = [script(tmp_path, "")]
+    earlier = Exec(command, mode="deliver")
+    (tmp_path / name).chmod(0o777)
+    Exec(command)
+    with pytest.raises(ValueError, match="world-writable"):
+        Exec(command, mode="deliver")
+    (reply,) = await deliver(earlier, MAIL)
+    assert re.match("451 .* is world-writable", reply)
