@@ -41,7 +41,8 @@ def add_event_route(settings: Settings) -> Settings:
         return settings
     files = {"secret_file": str(events.secret_file), "ca_file": str(events.ca_file or "")}
     limits = {"timeout_s": events.timeout_s, "connections_max": events.connections_max}
-    options = {"client": CLIENT, "url": events.url, "proxy": events.proxy, **files, **limits}
+    access = {"allow_http": events.allow_http, "user": events.user, "password_file": str(events.password_file or "")}
+    options = {"client": CLIENT, "url": events.url, "proxy": events.proxy, **files, **limits, **access}
     timeout_s = 2 * EVENTS_PER_ENTRY * events.timeout_s  # the events of an entry may get only one connection
     sink = SinkSettings(use=SINK, name=EVENTS_CLASS, timeout=f"{timeout_s:f}s", with_=options)
     host = SmartHostSettings(name=EVENTS_CLASS, sink=EVENTS_CLASS, connections_max=events.connections_max)

@@ -33,6 +33,15 @@ class EventSettings(Section):
 
     Example: "events.secret"
     """
+    allow_http: bool = False
+    """If true, `url` may be http to any host, such as another container. Requests are then not encrypted."""
+    user: str = ""
+    """The name for basic authentication."""
+    password_file: Path | None = None
+    """A file with the password of `user`.
+
+    Example: "events.password"
+    """
     ca_file: Path | None = None
     """A PEM file with the CA of the endpoint.
 

@@ -7,8 +7,8 @@ from yarl import URL
 from smtp_edge.config.values.endpoints import check_host, is_loopback
 
 
-def parse_http_url(text: str, *, instead_of_password: str) -> URL:
-    """Parse a URL that must be https, or http to a loopback address. Raises ValueError.
+def parse_http_url(text: str, *, instead_of_password: str, allow_http: bool) -> URL:
+    """Parse a URL that must be https, or http to a loopback address or with `allow_http`. Raises ValueError.
 
     Error messages never show the URL, because it may contain a secret. `instead_of_password` is the advice that is
     given if the URL has a user name or a password.
@@ -22,6 +22,9 @@ def parse_http_url(text: str, *, instead_of_password: str) -> URL:
     if url.user or url.password:
         raise ValueError(f"url contains a user or a password: {instead_of_password}")
     check_host(url.host)
-    if url.scheme == "http" and not is_loopback(url.host):
-        raise ValueError(f"url: http is for loopback only, and {url.host} is not; write https")
+    if url.scheme == "http" and not (allow_http or is_loopback(url.host)):
+        raise ValueError(
+            f"url: http is for loopback only, and {url.host} is not; write https, "
+            "or set allow_http = true if you trust the network"
+        )
     return url

@@ -61,7 +61,8 @@ class MTAHooks(Sink):
     """A sink that calls an MTA hook. Raises ValueError for invalid settings, or OSError for unreadable files.
 
     Settings:
-        url: The service's address: `https`, or `http` only for loopback addresses.
+        url: The service's address: `https`, or `http` for loopback addresses.
+        allow_http: Allow `http` to any host, such as another container. Requests are then not encrypted.
         stages: When the service is asked: `connect`, `ehlo`, `auth`, `mail`, `rcpt` or `data`.
         auth_file: File with the value of the Authorization field, for example `Bearer SECRET`.
         ca_file: CA certificates in PEM; empty = those of the system.
@@ -77,11 +78,12 @@ class MTAHooks(Sink):
         ca_file: str = "",
         contents: bool = True,
         signed: Literal["auto", "refuse", "strip", "annotate", "resign"] = "auto",
+        allow_http: bool = False,
     ) -> None:
         self._signed = signed
         if not stages:
             raise ValueError("stages must not be empty")
-        self._url = parse_http_url(url, instead_of_password="write them into auth_file")
+        self._url = parse_http_url(url, instead_of_password="write them into auth_file", allow_http=allow_http)
         self._contents = contents
         self.events = ["helo" if stage == "ehlo" else stage for stage in stages]
         self._header = self.watch_files(lambda: _build_header(auth_file), auth_file)

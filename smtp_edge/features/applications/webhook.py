@@ -31,7 +31,7 @@ from smtp_edge.base.monitoring.error_text import hide_secrets
 from smtp_edge.base.runtime.http_client import open_session, parse_retry_after, use_proxy
 from smtp_edge.base.runtime.tls_context import create_client_context
 from smtp_edge.features.applications.http_url import parse_http_url
-from smtp_edge.features.applications.secret import is_standard_webhook_secret, load_webhook_secrets
+from smtp_edge.features.applications.secret import is_standard_webhook_secret, load_password, load_webhook_secrets
 from smtp_edge.sinks.api import Delivery, OutsideServer, Quarantine, Recipient, Reply, ServerOut, Sink
 
 log = structlog.get_logger()
@@ -51,6 +51,17 @@ BROKEN_OFF = Reply(451, "the endpoint does not answer", "4.4.2")
 GONE = Reply(451, "the endpoint answered 410, and is not asked again until a restart or a change of [events]", "4.3.2")
 Body = bytes | Callable[[], AsyncIterator[bytes]]
 """The body of a request, or a function that yields it, with the same bytes each time that it is called."""
+
+
+@dataclass(frozen=True, slots=True)
+class WebhookRequest:
+    """An HTTP request before it is signed."""
+
+    key: str
+    content_type: str
+    body: Body
+    envelope: str = ""
+    """The JSON text of the envelope, if the body does not have it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +97,11 @@ class Webhook(Sink):
     """A sink that posts mail to an HTTP endpoint. Raises ValueError for invalid settings, or OSError.
 
     Settings:
-        url: The endpoint's address: `https`, or `http` only for loopback addresses.
+        url: The endpoint's address: `https`, or `http` for loopback addresses.
+        allow_http: Allow `http` to any host, such as another container. Requests are then not encrypted.
+        body: `form` posts the envelope and the message as form data. `message` posts the bare message.
+        user: The name for basic authentication.
+        password_file: File with the password of `user`.
         secret_file: The secret: `whsec_` and base64. Several lines, each with a secret, sign each message with all of
             them, so that the endpoint can change its secret. Other text gets a warning, because the Standard Webhooks
             libraries cannot verify with it.
@@ -105,10 +120,21 @@ class Webhook(Sink):
         ca_file: str = "",
         now: Callable[[], float] = time.time,
         proxy: bool = False,
+        allow_http: bool = False,
+        body: Literal["form", "message"] = "form",
+        user: str = "",
+        password_file: str = "",
     ) -> None:
         if timeout_s <= 0:
             raise ValueError("timeout_s must be a number of seconds above 0")
-        self._url = parse_url(url)
+        if bool(user) != bool(password_file):
+            raise ValueError("basic authentication needs both user and password_file")
+        if ":" in user:
+            raise ValueError("user must not contain a colon")
+        self._url = parse_url(url, allow_http=allow_http)
+        self._is_bare = body == "message"
+        self._user = user
+        self._password = self.watch_files(lambda: load_password(password_file), password_file)
         self._secrets = self.watch_files(lambda: load_webhook_secrets(secret_file), secret_file)
         if not is_standard_webhook_secret(secret_file):
             self.setting_warnings = (
@@ -147,19 +173,24 @@ class Webhook(Sink):
 
     async def _deliver(self, delivery: Delivery, recipient: Recipient) -> Reply | Quarantine:
         key = build_id(delivery.key_of(recipient))
-        boundary = secrets.token_hex(16)
-        body = partial(build_body, delivery, recipient, boundary)
-        answer = await self._ask(delivery.queue_id, key, f"multipart/form-data; boundary={boundary}", body)
+        envelope = encode_envelope(delivery, recipient)
+        if self._is_bare:
+            request = WebhookRequest(key, "message/rfc822", delivery.content, envelope)
+        else:
+            boundary = secrets.token_hex(16)
+            body = partial(build_form, delivery, envelope, boundary)
+            request = WebhookRequest(key, f"multipart/form-data; boundary={boundary}", body)
+        answer = await self._ask(delivery.queue_id, request)
         return answer if isinstance(answer, Reply) else decide(answer, self._refused)
 
-    async def _ask(self, queue_id: str, key: str, content_type: str, body: Body) -> WebhookAnswer | Reply:
+    async def _ask(self, queue_id: str, request: WebhookRequest) -> WebhookAnswer | Reply:
         """Post one request, and return the response. Return a 451 reply if the endpoint is not available."""
         loop = asyncio.get_running_loop()
         left_s = self._wait_until - loop.time()
         if left_s > 0:
             return Reply(451, f"the endpoint wants to be asked again in {left_s:.0f} s", "4.3.2")
         try:
-            answer = await self._post(key, content_type, body)
+            answer = await self._post(request)
         except ServerOut as error:
             # Event webhook.unanswered: The endpoint did not answer, so the message waits.
             log.warning("webhook.unanswered", queue_id=queue_id, reason=str(error)[:300])
@@ -173,25 +204,45 @@ class Webhook(Sink):
             self._wait_until = loop.time() + min(answer.wait_s, PAUSE_MAX_S)
         return answer
 
-    async def _post(self, key: str, content_type: str, body: Body) -> WebhookAnswer:
-        """Sign and send one request, and return the response. Raises ServerOut or MailDataLost."""
-        assert self._session is not None
+    async def _build_header(self, request: WebhookRequest) -> dict[str, str]:
+        """Return the header fields that describe and sign a request. Raises MailDataLost."""
         at = str(int(self._now()))
-        first, length = (body, len(body)) if isinstance(body, bytes) else (b"", 0)
-        signatures = [hmac.new(secret, f"{key}.{at}.".encode() + first, "sha256") for secret in self._secrets.value]
+        body = request.body
+        first = body if isinstance(body, bytes) else b""
+        length = len(first)
+        signatures = self._begin_signatures(f"{request.key}.{at}.".encode() + first)
         if not isinstance(body, bytes):
             async for chunk in body():
                 for signature in signatures:
                     signature.update(chunk)
                 length += len(chunk)
         header = {
-            "Content-Type": content_type,
+            "Content-Type": request.content_type,
             "Content-Length": str(length),
-            "Idempotency-Key": key,
-            "Webhook-Id": key,
+            "Idempotency-Key": request.key,
+            "Webhook-Id": request.key,
             "Webhook-Timestamp": at,
-            "Webhook-Signature": " ".join(f"v1,{base64.b64encode(one.digest()).decode()}" for one in signatures),
+            "Webhook-Signature": _join_signatures(signatures),
         }
+        if request.envelope:
+            envelope = _encode_base64(request.envelope)
+            # The first word keeps the signature of a body from passing for that of an envelope.
+            signatures = self._begin_signatures(f"envelope.{request.key}.{at}.{envelope}".encode())
+            header["Smtpmesh-Envelope"] = envelope
+            header["Smtpmesh-Envelope-Signature"] = _join_signatures(signatures)
+        return header
+
+    def _begin_signatures(self, signed: bytes) -> list[hmac.HMAC]:
+        return [hmac.new(secret, signed, "sha256") for secret in self._secrets.value]
+
+    async def _post(self, request: WebhookRequest) -> WebhookAnswer:
+        """Sign and send one request, and return the response. Raises ServerOut or MailDataLost."""
+        assert self._session is not None
+        header = await self._build_header(request)
+        if self._user:
+            login = _encode_base64(f"{self._user}:{self._password.value}")
+            header["Authorization"] = f"Basic {login}"
+        body = request.body
         url = self._url
         tls = self._tls.value
         data = body if isinstance(body, bytes) else body()
@@ -221,9 +272,28 @@ class EventWebhook(Webhook):
     """True once the endpoint has answered 410, after which the specification tells senders to stop."""
 
     def __init__(
-        self, client: str, url: str, secret_file: str, timeout_s: float, ca_file: str, proxy: bool, connections_max: int
+        self,
+        client: str,
+        url: str,
+        secret_file: str,
+        timeout_s: float,
+        ca_file: str,
+        proxy: bool,
+        connections_max: int,
+        allow_http: bool = False,
+        user: str = "",
+        password_file: str = "",
     ) -> None:
-        super().__init__(url, secret_file, timeout_s=timeout_s, ca_file=ca_file, proxy=proxy)
+        super().__init__(
+            url,
+            secret_file,
+            timeout_s=timeout_s,
+            ca_file=ca_file,
+            proxy=proxy,
+            allow_http=allow_http,
+            user=user,
+            password_file=password_file,
+        )
         self._client = client
         self._connections = asyncio.Semaphore(connections_max)
 
@@ -245,7 +315,7 @@ class EventWebhook(Webhook):
             if self._is_gone:
                 return GONE
             key = event.split(b'"', 4)[3].decode()  # `id` is the first member
-            answer = await self._ask(queue_id, key, "application/json", event)
+            answer = await self._ask(queue_id, WebhookRequest(key, "application/json", event))
         if isinstance(answer, Reply):
             return answer
         if answer.status == 410:
@@ -275,11 +345,16 @@ def _defer(answer: WebhookAnswer) -> Reply:
     return Reply(451, f"the endpoint answered {answer.status}", "4.3.0" if answer.status in OF_ONE_REQUEST else "4.3.2")
 
 
-async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) -> AsyncIterator[bytes]:
-    """Yield the form data (RFC 7578) with the envelope and the message. Raises MailDataLost.
+def _encode_base64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
 
-    Repeated calls yield the same bytes, which the signature relies on.
-    """
+
+def _join_signatures(signatures: Sequence[hmac.HMAC]) -> str:
+    return " ".join(f"v1,{base64.b64encode(one.digest()).decode()}" for one in signatures)
+
+
+def encode_envelope(delivery: Delivery, recipient: Recipient) -> str:
+    """Return the JSON text, in ASCII, that describes one recipient's copy."""
     envelope = {
         "queue_id": delivery.queue_id,
         "sender": delivery.envelope.sender,
@@ -287,10 +362,19 @@ async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) ->
         "received_at": f"{delivery.received_at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}",
         "attempts": delivery.attempts,
         "client": delivery.client,
+        "original_recipient": delivery.original_of(recipient),
     }
+    return json.dumps(envelope)
+
+
+async def build_form(delivery: Delivery, envelope: str, boundary: str) -> AsyncIterator[bytes]:
+    """Yield the form data (RFC 7578) with the envelope and the message. Raises MailDataLost.
+
+    Repeated calls yield the same bytes, which the signature relies on.
+    """
     yield (
         f'--{boundary}\r\nContent-Disposition: form-data; name="envelope"\r\nContent-Type: application/json\r\n\r\n'
-        f"{json.dumps(envelope)}\r\n"
+        f"{envelope}\r\n"
         f'--{boundary}\r\nContent-Disposition: form-data; name="message"; filename="message.eml"\r\n'
         "Content-Type: message/rfc822\r\n\r\n"
     ).encode()
@@ -300,9 +384,9 @@ async def build_body(delivery: Delivery, recipient: Recipient, boundary: str) ->
     yield f"\r\n--{boundary}--\r\n".encode()
 
 
-def parse_url(text: str) -> URL:
-    """Parse the endpoint's URL, which must be https, or http to a loopback address. Raises ValueError."""
-    url = parse_http_url(text, instead_of_password="remove them, the signature authenticates requests")
+def parse_url(text: str, *, allow_http: bool = False) -> URL:
+    """Parse the endpoint's URL. Raises ValueError."""
+    url = parse_http_url(text, instead_of_password="remove them, and set user and password_file", allow_http=allow_http)
     if url.fragment:
         raise ValueError("url must have the form https://host/path")
     return url

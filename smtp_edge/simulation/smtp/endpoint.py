@@ -6,7 +6,7 @@ import asyncio
 import json
 
 from smtp_edge.config.sections.events import CLIENT
-from smtp_edge.features.applications.webhook import Body, EventWebhook, WebhookAnswer
+from smtp_edge.features.applications.webhook import EventWebhook, WebhookAnswer, WebhookRequest
 from smtp_edge.simulation.ledger import Endpoint
 
 REQUEST_S = 0.01
@@ -26,9 +26,9 @@ class ModelledWebhook(EventWebhook):
     async def start(self) -> None:
         """Do nothing, because there is no HTTP client."""
 
-    async def _post(self, key: str, content_type: str, body: Body) -> WebhookAnswer:
-        assert isinstance(body, bytes)
+    async def _post(self, request: WebhookRequest) -> WebhookAnswer:
+        assert isinstance(request.body, bytes)
         await asyncio.sleep(REQUEST_S)
         if self._endpoint.status == 200:
-            self._endpoint.events.append(json.loads(body))
+            self._endpoint.events.append(json.loads(request.body))
         return WebhookAnswer(self._endpoint.status)

@@ -9,19 +9,25 @@ import hmac
 import json
 import re
 import subprocess
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from aiohttp import web
 
+from smtp_edge.config.load import load_configuration
 from smtp_edge.features.applications.webhook import Webhook, WebhookAnswer, build_id, decide, parse_url
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
+from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.chain import SinkError
 from tests.closed_port import closed_port
 from tests.conftest import PEERS
 from tests.unit.smtp_edge.features.applications.deliveries import RECEIVED, build_delivery
+from tests.unit.smtp_edge.features.applications.page import SECTIONS
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n.dot\r\n"
 SECRET = b"0123456789abcdef"
@@ -79,7 +85,8 @@ async def test_one_post_for_each_recipient_signed_and_whole(tmp_path: Path) -> N
         b"--" + boundary + b'\r\nContent-Disposition: form-data; name="envelope"\r\n'
         b"Content-Type: application/json\r\n\r\n"
         b'{"queue_id": "Q1", "sender": "sender@example.net", "recipient": "ann@example.org", '
-        b'"received_at": "2026-11-25T12:00:00Z", "attempts": 0, "client": "192.0.2.1 client.test"}\r\n'
+        b'"received_at": "2026-11-25T12:00:00Z", "attempts": 0, "client": "192.0.2.1 client.test", '
+        b'"original_recipient": "ann@example.org"}\r\n'
         b"--" + boundary + b'\r\nContent-Disposition: form-data; name="message"; filename="message.eml"\r\n'
         b"Content-Type: message/rfc822\r\n\r\n" + RECEIVED + MAIL + b"\r\n--" + boundary + b"--\r\n"
     )
@@ -267,3 +274,62 @@ def test_a_setting_that_means_nothing_is_named(
     (tmp_path / "secret").write_bytes(text)
     with pytest.raises(ValueError, match=reason):
         Webhook("https://example.org/", str(tmp_path / "secret"), **settings)  # type: ignore[arg-type]
+
+
+async def test_the_receiver_of_the_manual_verifies_a_bare_message_and_its_envelope(tmp_path):
+    manual = {}
+    exec(re.search(r"```python\n(.*?)```", SECTIONS["webhook"], re.DOTALL)[1], manual)
+    secret = "whsec_" + base64.b64encode(SECRET).decode()
+    seen = []
+
+    async def take(request):
+        seen.append((dict(request.headers), await request.read()))
+        return web.Response()
+
+    delivery = await build_delivery(MAIL + b"\xff\r\n", "a@x.test", "b@x.test", sender='"zoë; b"@x.test')
+    async with endpoint(take) as url, webhook(url, tmp_path, body="message") as sink:
+        sink._now = time.time
+        await sink.deliver(replace(delivery, _sources={"a@x.test": ["support+42@x.test"]}))
+    (headers, body), (other, _) = seen
+    assert (headers["Content-Type"], body) == ("message/rfc822", RECEIVED + MAIL + b"\xff\r\n")
+    envelope = manual["read_envelope"](secret, headers, body)
+    assert (envelope["sender"], envelope["original_recipient"]) == ('"zoë; b"@x.test', "support+42@x.test")
+    swapped = headers | {name: value for name, value in other.items() if name.startswith("Smtpmesh")}
+    for forged in ((swapped, body), (headers, body + b"x")):
+        with pytest.raises(ValueError, match="wrong signature"):
+            manual["read_envelope"](secret, *forged)
+
+
+async def test_the_password_goes_to_the_endpoint_and_follows_no_redirect(tmp_path):
+    seen = []
+
+    async def take(request):
+        seen.append((request.path, request.headers["Authorization"]))
+        return web.Response(status=307, headers={"Location": "/other"})
+
+    (tmp_path / "password").write_bytes(b"open sesame\r\n")
+    login = {"user": "Aladdin", "password_file": str(tmp_path / "password")}
+    async with endpoint(take) as url, webhook(url, tmp_path, **login) as sink:
+        await sink.deliver(await build_delivery(MAIL))
+    assert seen == [("/hook", "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==")]
+
+
+@pytest.mark.parametrize(
+    "section",
+    [
+        '[events]\nsecret_file = "secret"\nuser = "ann"\npassword_file = "secret"',
+        '[[sink]]\nuse = "webhook"\n[sink.with]\nsecret_file = "secret"\nuser = "ann"\npassword_file = "secret"',
+        '[[sink]]\nuse = "mtahooks"\n[sink.with]',
+    ],
+)
+def test_plain_http_needs_the_key_that_its_refusal_names(tmp_path, monkeypatch, section):
+    def load(more):
+        node = 'node.name = "a"\nsmart_host = [{ name = "s", host = "127.0.0.1" }]\nroute = [{ via = ["s"] }]\n'
+        (tmp_path / "node.toml").write_text(f'{node}{section}\nurl = "http://my_app:3000"\n{more}')
+        return load_bindings(load_configuration(tmp_path / "node.toml", files=False)[0].sink)
+
+    (tmp_path / "secret").write_bytes(SECRET)
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SinkError, match="set allow_http = true"):
+        load("")
+    assert len(load("allow_http = true")) == 1
