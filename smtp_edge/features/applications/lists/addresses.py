@@ -23,6 +23,7 @@ from smtp_edge.sinks.message.fields import make_field
 
 NAME_MAX = 32
 """Most octets in a list's local part. This leaves space for `-confirm+` and a token within RFC 5321's 64 octets."""
+TAG_CHARACTERS_MAX = 64
 
 
 class Role(enum.StrEnum):
@@ -63,6 +64,7 @@ class MailingList:
     """Whose posts are sent under the list's own From address, with the author in Reply-To.
 
     With `never`, the posts of [strangers](builtin-sinks.md#dkim) keep their From address, and are not signed.
+    The exception is a post whose DKIM signature is broken by `subject_tag` or `reply_to_list`.
     """
     unsubscribe_url: str = ""
     """An `https` page where members can leave, which is added to `List-Unsubscribe`.
@@ -71,6 +73,10 @@ class MailingList:
     """
     bounces_max: int = 5
     """The number of days with permanent bounces within two weeks after which a member gets no more mail."""
+    subject_tag: str = ""
+    """Text such as `[Talk]`, which is put before each subject that does not have it yet."""
+    reply_to_list: bool = False
+    """If true, the Reply-To of each post is the list, in place of the author's."""
 
     def __post_init__(self) -> None:
         if not self.owners:
@@ -85,6 +91,8 @@ class MailingList:
             raise ValueError(f"unsubscribe_url must be an https URL, not {url!r}")
         if set(self.title) & set('<>"\r\n'):
             raise ValueError("title must be one line without <, > and quotation marks")
+        if len(self.subject_tag) > TAG_CHARACTERS_MAX or not self.subject_tag.isprintable():
+            raise ValueError(f"subject_tag must be one line of at most {TAG_CHARACTERS_MAX} characters")
         make_field("List-Id", f"{self.title} <{self.list_id}>")
 
     @property

@@ -92,7 +92,7 @@ def _obey_one(state: State, of: MailingList, author: str, command: ListCommand) 
         case "leave":
             return [("confirm", "leave", author, author, state.make_token("leave", author))]
         case "confirm":
-            return confirm(state, author, command.argument)
+            return confirm(state, author, command.argument, command.decision)
         case "members":
             return [("members", author, *state.members())]
     return [("note", author, command.word)]
@@ -117,15 +117,21 @@ def _obey_batches(state: State, author: str, commands: Sequence[ListCommand]) ->
     return effects
 
 
-def confirm(state: State, author: str, token: str) -> list[Effect]:
+def confirm(state: State, author: str, token: str, decision: str) -> list[Effect]:
     """Carry out the pending action, such as a subscription, that `token` confirms.
 
-    Return what the list must do next: send notices, or release a held post.
+    Return what the list must do next: send notices, or release a held post. The token in the From address of a notice
+    about a post stands for the `decision` of the reply, and stays valid if there is none.
     """
-    pending = state.take_token(token)
+    pending = state.find_token(token)
     if pending is None:
         return [("note", author, "no-token")] if state.may_answer(author, ANSWERS_MAX) else []
     action, argument = pending
+    if action == "decide":
+        if not decision:
+            return [("undecided", author, token)] if state.may_answer(author, ANSWERS_MAX) else []
+        action = decision
+    state.remove_token(token)
     match action:
         case "join" | "add":
             added = [address for address in argument.split("\n") if not state.gets_mail(address)]

@@ -6,7 +6,8 @@
     note TO KIND [WHAT]                             that address; the texts are below
     members TO ADDRESS...                           that owner
     ask-owners ADDRESS TOKEN                        the owners: somebody asks to join
-    held AUTHOR SUBJECT REASON APPROVE REFUSE       the owners: a post waits
+    held AUTHOR SUBJECT REASON TOKEN...             the owners: a post waits; to approve, to refuse, and to reply
+    undecided TO TOKEN                              who has replied to that without a decision
     refused AUTHOR SUBJECT MESSAGE-ID               the author of a held post
     disabled ADDRESS                                the owners: a member's mail comes back
     failed ADDRESS SUBJECT REASON                   the owners: a post has not reached a member
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 import email.policy
 import email.utils
+import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from email.headerregistry import Address
@@ -31,13 +33,13 @@ from router.addresses import canonical_domain
 from smtp_edge.features.applications.lists.addresses import MailingList, Role
 from smtp_edge.features.applications.lists.commands import COMMANDS_MAX, OWNER_COMMANDS_MAX
 from smtp_edge.features.applications.lists.posts import list_fields
+from smtp_edge.features.applications.lists.preview import Preview
 from smtp_edge.features.applications.lists.requests import TEXT_BYTES_MAX
 from smtp_edge.features.applications.lists.store import Effect
 from smtp_edge.sinks.api import Mail, Notify, Recipient
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, make_field
 
-EXCERPT_BYTES_MAX = 16 * 1024
-"""Most bytes of a post that are attached to the message which asks the list's owners to approve it."""
+_HOW_TO_DECIDE = 'Reply with "approve" or "refuse" as the first word.'
 _OF_NOTICES = ("Precedence", "List-Id", "List-Help", "X-Loop")
 """The header fields that a mailing list adds to its automatic messages as well as to posts."""
 _FOOT = "\n\n-- \n{name} <{address}>\nHelp: {request}, Subject: help\nPeople: {owner}\n"
@@ -96,8 +98,8 @@ class _Notice:
     """The From address, if it is not the list's request address."""
     reply_to: str = ""
     """The Message-ID to which the notice refers, if it is not that of the message which is being answered."""
-    excerpt: bytes = b""
-    """The beginning of a post, which is attached."""
+    post: bytes = b""
+    """A message in 7-bit form, which is attached."""
 
 
 class ListNotices:
@@ -119,22 +121,22 @@ class ListNotices:
             "joins": {"open": "open to everybody", "closed": "decided by the owners"}[of.joins],
         }
 
-    def write_all(self, effects: Sequence[Effect], excerpt: bytes = b"") -> list[Mail]:
+    def write_all(self, effects: Sequence[Effect], preview: Preview | None = None) -> list[Mail]:
         """Compose the notices for the effects of one message. Its skipped lines go into the first one to its author.
 
-        For a notice about a held post, `excerpt` is the beginning of that post.
+        A notice about a held post needs its `preview`.
         """
         skipped = [effect for effect in effects if effect[0] == "skipped"]
-        notices = [self._write(effect, excerpt) for effect in effects if effect[0] != "skipped"]
+        notices = [self._write(effect, preview) for effect in effects if effect[0] != "skipped"]
         if skipped:
             author = skipped[0][1]
             if all(notice.to != (author,) for notice in notices):
-                notices.append(self._write(("note", author, "request"), b""))
+                notices.append(self._write(("note", author, "request"), None))
             answer = next(notice for notice in notices if notice.to == (author,))
             answer.text += _quote_skipped(skipped)
         return [self._compose(notice) for notice in notices]
 
-    def _write(self, effect: Effect, excerpt: bytes) -> _Notice:
+    def _write(self, effect: Effect, preview: Preview | None) -> _Notice:
         """Write the notice that `effect`, a keyword with its arguments, describes."""
         match effect:
             case ("confirm", action, to, what, token):
@@ -157,23 +159,31 @@ class ListNotices:
                     f"  Subject:  {subject}\n  Status:   {status}"
                 )
                 return _Notice((to,), f"{self._of.name}: your mail was not delivered", text, reply_to=message_id)
-        return self._write_about_posts(effect, excerpt)
+        return self._write_about_posts(effect, preview)
 
-    def _write_about_posts(self, effect: Effect, excerpt: bytes) -> _Notice:
+    def _write_about_posts(self, effect: Effect, preview: Preview | None) -> _Notice:
         """Write the notice about a held, refused or failed post, or a suspended member.
 
         Raises ValueError for another effect.
         """
         match effect:
-            case ("held", author, subject, reason, approve, refuse):
+            case ("held", author, subject, reason, approve, refuse, *deciding):  # 0.7.0 stored no third token
+                assert preview is not None
+                attached = "The post" if preview.is_whole else "Only the start of the post's text"
                 text = (
                     f"A post to {self._of.address} waits for you: {reason}.\n\n"
                     f"  From:     {author}\n  Subject:  {subject}\n\n"
-                    f"To approve it, write to\n  {self._of.address_of(Role.CONFIRM, approve)}\n"
-                    f"To refuse it, write to\n  {self._of.address_of(Role.CONFIRM, refuse)}\n\n"
-                    "If nobody does either, it is removed in a month. Its beginning is attached."
+                    f"{attached} is attached.\n{_HOW_TO_DECIDE}\n\n"
+                    f"Any mail to this address also approves it:\n  {self._of.address_of(Role.CONFIRM, approve)}\n"
+                    f"Any mail to this address refuses it:\n  {self._of.address_of(Role.CONFIRM, refuse)}\n\n"
+                    "If nobody decides, it is removed in a month."
                 )
-                return _Notice(self._of.owners, f"{self._of.name}: a post waits", text, excerpt=excerpt)
+                by = self._of.address_of(Role.CONFIRM, *deciding)
+                return _Notice(self._of.owners, f"{self._of.name}: a post waits", text, by, post=preview.content)
+            case ("undecided", to, token):
+                text = f"Your reply has decided nothing.\n{_HOW_TO_DECIDE}"
+                by = self._of.address_of(Role.CONFIRM, token)
+                return _Notice((to,), f"{self._of.name}: the post is still held", text, by)
             case ("refused", author, subject, message_id):
                 text = f"The owners of the list have refused your post.\n\n  Subject:  {subject}"
                 return _Notice((author,), f"{self._of.name}: your post was refused", text, reply_to=message_id)
@@ -214,14 +224,21 @@ class ListNotices:
         fields += [(name, value) for name, value in list_fields(self._of) if name in _OF_NOTICES]
         is_short_ascii = whole.isascii() and max(map(len, whole.splitlines())) <= LINE_BYTES_MAX
         letter.set_content(whole, cte="7bit" if is_short_ascii else "quoted-printable")
-        if notice.excerpt:
-            shown = (
-                notice.excerpt[:EXCERPT_BYTES_MAX].decode("utf-8", "replace").replace("\0", "\N{REPLACEMENT CHARACTER}")
-            )
-            letter.add_attachment(shown, filename="post.txt", cte="base64")
+        content = _attach(letter, notice.post) if notice.post else letter.as_bytes()
         recipients = tuple(Recipient(address, notify=Notify.NEVER) for address in to)
         header = b"".join(make_field(name, value).raw for name, value in fields)
-        return Mail(self._of.address_of(Role.BOUNCES), recipients, header + letter.as_bytes())
+        return Mail(self._of.address_of(Role.BOUNCES), recipients, header + content)
+
+
+def _attach(letter: EmailMessage, post: bytes) -> bytes:
+    """Return a letter with an attached message. The `email` package would refold it, and so break its signatures."""
+    boundary = secrets.token_hex(16)
+    letter.make_mixed(boundary)
+    end = f"--{boundary}--\r\n".encode()
+    start = (
+        f'--{boundary}\r\nContent-Type: message/rfc822\r\nContent-Disposition: attachment; filename="post.eml"\r\n\r\n'
+    )
+    return b"".join([letter.as_bytes().removesuffix(end), start.encode(), post, b"\r\n", end])
 
 
 def _quote_skipped(skipped: Sequence[Effect]) -> str:

@@ -35,15 +35,17 @@ from smtp_edge.features.applications.lists.addresses import ListAddress, ListDir
 from smtp_edge.features.applications.lists.automatic import is_automatic, is_reply_of_a_program, may_be_button
 from smtp_edge.features.applications.lists.bounces import read_bounce, take_bounce, take_failure
 from smtp_edge.features.applications.lists.commands import obey
-from smtp_edge.features.applications.lists.notices import EXCERPT_BYTES_MAX, ListNotices
+from smtp_edge.features.applications.lists.notices import ListNotices
 from smtp_edge.features.applications.lists.posts import (
     dress,
     find_author,
     has_been_here,
+    needs_own_author,
     read_message_id,
     read_subject,
     replace_author,
 )
+from smtp_edge.features.applications.lists.preview import Preview, read_preview
 from smtp_edge.features.applications.lists.requests import READ_BYTES_MAX, read_commands
 from smtp_edge.features.applications.lists.store import DAY_S, HELD_LIFE_S, Effect, State, Store
 from smtp_edge.sinks.api import (
@@ -175,7 +177,7 @@ class Lists(Sink):
             return await self._hold(message, of, "it is the answer of a program")
         if not await self._may_post(of, sender, find_author(headers, sender)):
             return await self._hold(message, of, f"only {of.posts} may post without asking")
-        own_author = of.replaces_author(is_trusted=_is_trusted(message))
+        own_author = needs_own_author(message.fields, of, is_trusted=_is_trusted(message))
         if own_author:
             message.fields = replace_author(message.fields, of, Role.POST, sender)
         message.fields = dress(message.fields, of, _name_post(message.key))
@@ -210,7 +212,8 @@ class Lists(Sink):
         """Store a post for the owners' approval, and return the notices to them and to the author."""
         headers = message.headers
         sender = message.envelope.sender
-        identity, excerpt = await _keep(message, self.store.held_path)
+        identity = await _keep(message, self.store.held_path)
+        preview = await offload(read_preview, self.store.held_path(identity))
         author = find_author(headers, sender)
         subject = read_subject(headers)
         answered = "" if is_automatic(headers, sender) else author
@@ -218,11 +221,11 @@ class Lists(Sink):
 
         def decide(state: State) -> list[Effect]:
             state.hold(identity, answered, subject, message_id)
-            tokens = [state.make_token(word, identity, HELD_LIFE_S) for word in ("approve", "refuse")]
+            tokens = [state.make_token(word, identity, HELD_LIFE_S) for word in ("approve", "refuse", "decide")]
             notice: Effect = ("held", author or "(nobody)", subject, reason, *tokens)
             return [notice, ("note", answered, "held", reason)] if answered else [notice]
 
-        return await self._answer(of, await self._change(of, identity, decide), message_id, excerpt)
+        return await self._answer(of, await self._change(of, identity, decide), message_id, preview)
 
     async def _release(self, of: MailingList, identity: str) -> Mail | None:
         """Build the mail that sends an approved post to the members. Return None if there are no active members."""
@@ -230,7 +233,7 @@ class Lists(Sink):
         content = await offload(self.store.held_path(identity).read_bytes)
         header = split_header(content)
         is_trusted = identity.startswith(TRUSTED)
-        own_author = of.replaces_author(is_trusted=is_trusted)
+        own_author = needs_own_author(header.fields, of, is_trusted=is_trusted)
         fields = replace_author(header.fields, of, Role.POST, "") if own_author else header.fields
         whole = join_header(dress(fields, of, _name_post(identity))) + content[header.length :]
         stranger = not (is_trusted or own_author)
@@ -315,10 +318,10 @@ class Lists(Sink):
         return await self._change(of, named.hexdigest(), lambda _: [("bounce", key)]) == [("bounce", key)]
 
     async def _answer(
-        self, of: MailingList, effects: Sequence[Effect], message_id: str, excerpt: bytes = b""
+        self, of: MailingList, effects: Sequence[Effect], message_id: str, preview: Preview | None = None
     ) -> Expansion:
         """Turn effects into mail: a notice for each, or the post itself if an effect releases one."""
-        mails = ListNotices(of, message_id).write_all([item for item in effects if item[0] != "release"], excerpt)
+        mails = ListNotices(of, message_id).write_all([item for item in effects if item[0] != "release"], preview)
         for kind, *arguments in effects:
             if kind == "release" and (post := await self._release(of, *arguments)):
                 mails.append(post)
@@ -355,12 +358,12 @@ async def _read(message: Message) -> tuple[str, bytes]:
     return identity.hexdigest(), bytes(begun)
 
 
-async def _keep(message: Message, path_of: Callable[[str], Path]) -> tuple[str, bytes]:
-    """Write a post that needs approval to disk, and return its identifying hash and its first bytes.
+async def _keep(message: Message, path_of: Callable[[str], Path]) -> str:
+    """Write a post that needs approval to disk, and return its identifying hash.
 
     Storing the same post twice is harmless.
     """
-    identity, begun = await _read(message)
+    identity, _ = await _read(message)
     if _is_trusted(message):
         identity = TRUSTED + identity
     path = path_of(identity)
@@ -374,7 +377,7 @@ async def _keep(message: Message, path_of: Callable[[str], Path]) -> tuple[str, 
         finally:
             partial.unlink(missing_ok=True)
     await offload(sync_directory, path.parent)
-    return identity, begun[:EXCERPT_BYTES_MAX]
+    return identity
 
 
 def _sync(file: BinaryIO) -> None:

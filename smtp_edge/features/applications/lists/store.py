@@ -131,15 +131,18 @@ class State:
         (token,) = self._run(query, self._list, action, argument).fetchone()
         return str(token)
 
-    def take_token(self, token: str) -> tuple[str, str] | None:
-        """Consume a token and return its action and argument, or None if it is unknown, used or expired."""
+    def find_token(self, token: str) -> tuple[str, str] | None:
+        """Return the action and argument of a token, or None if it is unknown, used or expired."""
         statement = "SELECT action, argument FROM tokens WHERE token = ? AND list = ? AND expires_at > ?"
         row = self._run(statement, token.lower(), self._list, self.now).fetchone()
         if row is None:
             return None
-        self._run("DELETE FROM tokens WHERE token = ?", token.lower())
         action, argument = row
         return str(action), str(argument)
+
+    def remove_token(self, token: str) -> None:
+        """Make a token invalid once it has been used."""
+        self._run("DELETE FROM tokens WHERE token = ?", token.lower())
 
     def waiting_count(self) -> int:
         """Return the number of confirmation tokens that have not been used yet."""

@@ -8,12 +8,14 @@ import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from email.header import decode_header, make_header
+from email.message import EmailMessage
 from pathlib import Path
 from typing import cast
 
 import pytest
 
 from smtp_edge.envelope import own_sender
+from smtp_edge.features.applications.lists import preview
 from smtp_edge.features.applications.lists import sink as sink_module
 from smtp_edge.features.applications.lists.addresses import NAME_MAX, ListDirectory, Role
 from smtp_edge.features.applications.lists.bounces import read_bounce
@@ -583,3 +585,101 @@ def test_a_bounce_finds_its_member_without_trying_the_others(tmp_path: Path, mon
 
 def test_reports() -> None:
     assert not read_bounce(b"Subject: no report\r\n\r\nStatus: 5.1.1\r\n").is_hard
+
+
+def parse(arrival):
+    return email.message_from_bytes(arrival.content, policy=email.policy.default)
+
+
+async def hold(village, post=b"From: eve@x.test\r\n\r\napprove\r\n"):
+    """Send a post of a non-member, and return the notice for the owner."""
+    await village.join(ANN)
+    await village.world.send(post, EVE, TALK)
+    village.take(EVE)
+    (notice,) = village.take(OWNER)
+    assert notice.content.isascii()
+    return parse(notice)
+
+
+@pytest.mark.parametrize(
+    ("text", "fields", "told"),
+    [
+        ("approve", {}, [ANN]),
+        ('\r\n "Approve", thanks\r\n> refuse', {}, [ANN]),
+        ("<html><body><div>approve&nbsp;</div><blockquote>refuse", {"Content_Type": "text/html"}, [ANN]),
+        ("REFUSE.\r\n> approve", {}, [EVE]),
+        ("approve", {"Auto_Submitted": "auto-replied"}, []),
+        ("I am away.\r\n{notice}", {}, [OWNER]),
+        ("{notice}", {}, [OWNER]),
+        ("> approve", {}, [OWNER]),
+        ("Approve?", {}, [OWNER]),
+        ("Do not approve", {}, [OWNER]),
+        ("From: eve@x.test\r\n\r\napprove", {"Content_Type": "message/rfc822"}, [OWNER]),
+    ],
+)
+async def test_only_the_first_word_of_a_moderator_decides(open_village, text, fields, told):
+    village = await open_village()
+    notice = await hold(village)
+    address = notice["From"].addresses[0].addr_spec
+    reply = text.format(notice=notice.get_body().get_content())
+    await village.write(OWNER, address, f"Re: {notice['Subject']}", reply, **fields)
+    assert [one.recipient.address for one in village.world.take()] == told
+    await village.write(OWNER, address, "later", "approve")
+    assert bool(village.take(ANN)) is (told in ([], [OWNER]))
+
+
+@pytest.mark.parametrize(("whole_bytes_max", "files"), [(10**6, [bytes(100_000)]), (1000, [])])
+@pytest.mark.parametrize("encoding", ["base64", "8bit"])
+async def test_a_moderator_can_read_the_attached_post(open_village, monkeypatch, whole_bytes_max, files, encoding):
+    monkeypatch.setattr(preview, "WHOLE_BYTES_MAX", whole_bytes_max)
+    post = EmailMessage(email.policy.SMTP)
+    post["Subject"] = "Grüße"
+    post.add_attachment(bytes(100_000), "image", "png")
+    post.add_attachment("Dürfen wir?", cte=encoding, disposition="inline")
+    notice = await hold(await open_village(), post.as_bytes())
+    (shown,) = [part.get_content() for part in notice.iter_attachments()]
+    assert (shown["Subject"], shown.get_body().get_content().strip()) == ("Grüße", "Dürfen wir?")
+    assert [part.get_content() for part in shown.iter_attachments()] == files
+
+
+@pytest.mark.parametrize(
+    ("tag", "subject", "shown"),
+    [
+        ("[Talk] ", "lunch", "[Talk] lunch"),
+        ("[Talk]", "", "[Talk]"),
+        ("[Talk]", "AW:[talk]lunch", "AW:[talk]lunch"),
+        ("[Talk]", "=?utf-8?q?Re:_=5BTa?=\r\n =?utf-8?b?bGtdIMOk?=", "Re: [Talk] ä"),
+        ("[Talk]", "=?iso-8859-1?q?=E4?=", "[Talk] ä"),
+        ("[Café]", "=?iso-8859-1?q?=E4?=", "[Café] ä"),
+        ("[Café]", "lunch", "[Café] lunch"),
+        ("[Café]", "Re: [Café] lunch", "Re: [Café] lunch"),
+        ("Talk", "talking", "Talk talking"),
+    ],
+)
+async def test_a_subject_has_the_tag_once(open_village, tag, subject, shown):
+    village = await open_village(subject_tag=tag)
+    await village.join(ANN)
+    await village.write(ANN, TALK, subject)
+    assert parse(*village.take(ANN))["Subject"] == shown
+
+
+@pytest.mark.parametrize(
+    ("settings", "author", "signed", "shown"),
+    [
+        ({}, BOB, "from:subject:reply-to", BOB),
+        ({"subject_tag": "[T]"}, BOB, "from:subject", TALK),
+        ({"subject_tag": "[T]", "from_list": "never"}, BOB, "from:subject", TALK),
+        ({"subject_tag": "[T]"}, "staff@l.test", "from:subject", "staff@l.test"),
+        ({"reply_to_list": True}, BOB, "from:subject", BOB),
+        ({"reply_to_list": True}, BOB, "from:reply-to", TALK),
+    ],
+)
+async def test_a_post_whose_signature_the_list_breaks_gets_its_from(open_village, settings, author, signed, shown):
+    village = await open_village(posts="anyone", **settings)
+    await village.join(ANN)
+    smime = 'multipart/signed; protocol="application/pkcs7-signature"'
+    await village.write(author, TALK, "x", DKIM_Signature=f"h={signed}", Reply_To=EVE, Content_Type=smime)
+    post = parse(*village.take(ANN))
+    assert post["From"].addresses[0].addr_spec == shown
+    assert post.get_all("Reply-To") == [TALK if "reply_to_list" in settings else EVE]
+    assert ("X-smtpmesh-Modified" in post) is (shown == TALK)
