@@ -1,10 +1,11 @@
-"""Describes the sinks that keep failing before the 250. Their mail is in no queue, so nothing else would show them."""
+"""Describes the sinks that report faults, or that keep failing before the 250, when their mail is in no queue."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
 from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, Finding
+from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.runtime.outside_server import REMEMBERED_S
 from smtp_edge.sinks.engine.chain import ACCEPT, BREAK_AFTER, QUARANTINE, TEMPFAIL, Binding
 
@@ -31,6 +32,9 @@ def find_failing_sinks(bindings: Iterable[Binding], now: float) -> Iterator[Find
         if now - binding.refused_edit.at < REFUSED_EDIT_S:  # it recurs at each retry, however much other mail passes
             text = f"sink {name} may not replace a body, so {effect}; {binding.refused_edit.reason}"
             yield Finding(Cause.PROTECTED_BODY, name, WARNING, text)
+        if faults := dict.fromkeys(binding.sink.list_faults()):
+            text = tidy_line(f"sink {name} {'; '.join(faults)}")
+            yield Finding(Cause.SINK_FAILED, name, WARNING, text)
         for run in binding.failure_runs.values():
             if run.count < FAILURES_MIN or now - run.at > REMEMBERED_S:
                 continue

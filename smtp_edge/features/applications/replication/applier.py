@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import structlog
 
@@ -33,6 +34,10 @@ SIZE_BYTES_MAX = 4 * 1024 * 1024
 FORGET_EVERY_S = 3600.0
 CONFLICTS_MAX = 10
 """The number of attempts after which a message that violates a unique constraint is held for the operator."""
+FAULTS_MAX = 5
+"""Most messages whose errors `health` shows. They are those that have failed last."""
+FAULT_SHOWN_S = 2 * 3600.0
+"""How long an error is shown unless its message is applied. This exceeds the usual pause between two attempts."""
 APPLIED = Reply(250, "applied", "2.0.0")
 REPEATED = Reply(250, "applied before", "2.0.0")
 LATER = Reply(451, "the database cannot be written now", "4.3.2")
@@ -41,6 +46,11 @@ NOT_YET = Reply(451, "it needs a change that has not arrived yet", "4.2.0")
 
 Only that message is deferred, because the database works and other mail can still be applied.
 """
+
+
+class _Fault(NamedTuple):
+    text: str
+    until: float
 
 
 class Applier(Sink):
@@ -75,6 +85,25 @@ class Applier(Sink):
         self._database = open_database(database, password, self._tables, statement_timeout_s)
         self._remember_days = remember_days
         self._forget_at = 0.0
+        self._faults: dict[str, _Fault] = {}
+        """The last errors by the key of their message, oldest first."""
+
+    def list_faults(self) -> Sequence[str]:
+        """Return the errors of the messages that could not be applied lately."""
+        now = asyncio.get_running_loop().time()
+        return [fault.text for fault in reversed(self._faults.values()) if now < fault.until]
+
+    def _record_fault(self, delivery: Delivery, error: Exception) -> None:
+        until = asyncio.get_running_loop().time() + FAULT_SHOWN_S
+        self._faults[delivery.key] = _Fault(f"cannot apply a change: {error}", until)
+        if len(self._faults) > FAULTS_MAX:
+            del self._faults[next(iter(self._faults))]
+
+    def _hold(self, delivery: Delivery, error: Exception) -> Quarantine:
+        # Event applier.parked: The changes in a message can never be applied, so the message is held.
+        log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
+        self._record_fault(delivery, error)
+        return Quarantine(str(error))
 
     async def stop(self) -> None:
         """Close the database."""
@@ -85,9 +114,7 @@ class Applier(Sink):
         try:
             changes = await self._read(delivery)
         except Poisoned as error:
-            # Event applier.parked: The changes in a message can never be applied, so the message is held.
-            log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
-            return [Quarantine(str(error))] * len(delivery.envelope.recipients)
+            return [self._hold(delivery, error)] * len(delivery.envelope.recipients)
         keys = [delivery.key_of(recipient) for recipient in delivery.envelope.recipients]
         answers = [await self._apply(delivery, key, changes) for key in keys]
         await self._forget()
@@ -104,15 +131,16 @@ class Applier(Sink):
         try:
             applied = await apply_message(self._database, key, changes)
         except Poisoned as error:
-            log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
-            return Quarantine(str(error))
+            return self._hold(delivery, error)
         except (NotYet, Unavailable) as error:
             if isinstance(error, Conflict) and delivery.attempts >= CONFLICTS_MAX:
-                log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
-                return Quarantine(str(error))
+                return self._hold(delivery, error)
+            if delivery.attempts or isinstance(error, Unavailable):  # it is normal that a message overtakes another
+                self._record_fault(delivery, error)
             # Event applier.later: The changes in a message cannot be applied yet, so the message waits.
             log.warning("applier.later", queue_id=delivery.queue_id, reason=str(error))
             return NOT_YET if isinstance(error, NotYet) else LATER
+        self._faults.pop(delivery.key, None)
         # Event applier.applied: The changes in a message were applied to the database.
         log.debug(
             "applier.applied",

@@ -13,7 +13,7 @@ other table is created or altered.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Protocol
@@ -94,16 +94,34 @@ class Database(Protocol):
 async def apply_message(database: Database, key: str, changes: Sequence[RowChange]) -> Applied:
     """Apply the changes of a message. Raises what `Database.apply` raises.
 
-    Normally only the newest change of each row is applied. If that violates a unique constraint, all changes are
-    applied in their original order, because rows that swap values need the steps in between.
+    Normally only the newest change of each row is applied. If that violates a unique or a foreign key, all changes are
+    applied in their original order, because rows that swap values or refer to each other need the steps in between.
     """
     newest = select_newest(changes)
     try:
         return await database.apply(key, [newest], len(changes))
-    except Conflict:
+    except NotYet:
         if len(newest) == len(changes):
             raise
-        return await database.apply(key, [[change] for change in changes], len(changes))
+        return await database.apply(key, list(_split_at_repeats(changes)), len(changes))
+
+
+def _split_at_repeats(changes: Sequence[RowChange]) -> Iterator[list[RowChange]]:
+    """Yield all changes in order, in the longest groups in which no two concern the same row."""
+    group: dict[tuple[str, int | str], RowChange] = {}
+    for change in changes:
+        row = change.table, change.key
+        if row in group:
+            yield list(group.values())
+            group = {}
+        group[row] = change
+    yield list(group.values())
+
+
+def name_tables(changes: Sequence[RowChange]) -> str:
+    """Return the words with which the error of some changes begins, such as `table parts: `."""
+    names = sorted({change.table for change in changes})
+    return f"table {' or '.join(names)}: " if names else ""
 
 
 def select_newest(changes: Sequence[RowChange]) -> list[RowChange]:
@@ -125,14 +143,13 @@ def quote(name: str) -> str:
     return ".".join(f'"{part}"' for part in name.split("."))
 
 
-def build_upsert(table: ReplicatedTable, change: RowChange, values: str) -> str:
-    """Build the SQL statement that inserts a row, or updates the columns that the change names.
+def build_upsert(table: ReplicatedTable, columns: Sequence[str], values: str, fixed: Collection[str] = ()) -> str:
+    """Build the SQL statement that inserts a row, or updates those of its `columns` that are not `fixed`.
 
-    `values` is the clause that gives the values of these columns, in the order of their names.
+    `values` is the clause that gives the values of the columns.
     """
-    columns = sorted(change.row)
     listed = ", ".join(map(quote, columns))
-    others = [f"{quote(column)} = excluded.{quote(column)}" for column in columns if column != table.key]
+    others = [f"{quote(column)} = excluded.{quote(column)}" for column in columns if column not in (table.key, *fixed)]
     action = f"UPDATE SET {', '.join(others)}" if others else "NOTHING"
     return f"INSERT INTO {quote(table.name)} ({listed}) {values} ON CONFLICT ({quote(table.key)}) DO {action}"
 

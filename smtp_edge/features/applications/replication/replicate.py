@@ -91,6 +91,11 @@ class Replicate(Sink):
         self._poll_s = poll_s
         self._keep_days = keep_days
         self._task: asyncio.Task[None] | None = None
+        self._faults: Sequence[str] = ()
+
+    def list_faults(self) -> Sequence[str]:
+        """Return the error of the last attempt to send changes, if it had one."""
+        return self._faults
 
     async def start(self) -> None:
         """Start the task that sends changes. It keeps retrying while the database is down."""
@@ -125,9 +130,11 @@ class Replicate(Sink):
                 elif loop.time() >= forget_at:
                     forget_at = loop.time() + FORGET_EVERY_S
                     await self._database.forget(self._keep_days)
+                self._faults = ()
             except (Unavailable, Poisoned, StoreError) as error:
                 # Event replicate.later: Changes could not be read or queued. The sink tries again.
                 log.warning("replicate.later", reason=str(error))
+                self._faults = (f"cannot send changes: {error}",)
                 pause_s = RETRY_S
             except Exception:  # keep the task alive after an unexpected error
                 # Event replicate.failed: The sink had an unexpected error, and tries again.

@@ -25,6 +25,7 @@ from smtp_edge.features.applications.replication.databases import (
     Unavailable,
     build_upsert,
     key_text,
+    name_tables,
     parse_outbox_row,
     quote,
 )
@@ -54,6 +55,7 @@ ON CONFLICT (table_name, key) DO UPDATE SET version = excluded.version, deleted 
 WHERE version < excluded.version
 """
 COUNT = "UPDATE smtpmesh_applied SET changes = ?, stale = ? WHERE key = ?"
+GENERATED = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden"
 OUTBOX = """
 SELECT id, table_name, key, op, row_json FROM smtpmesh_outbox
 WHERE sent_at IS NULL AND table_name IN ({marks}) ORDER BY id LIMIT ?
@@ -104,12 +106,15 @@ class SQLite:
             connection.execute(CLAIM, (key,))
             if connection.execute(REPEATS, (key,)).fetchone()[0]:
                 return Applied(repeated=True)
+            connection.execute("PRAGMA defer_foreign_keys = ON")  # until the commit
+            changes = [change for step in steps for change in step]
             done = 0
-            for step in steps:
-                for change in step:
-                    if self._take_effect(connection, change):
-                        done += 1
+            for change in changes:
+                with _translated([change]):
+                    done += self._take_effect(connection, change)
             connection.execute(COUNT, (done, count - done, key))
+            with _translated(changes):
+                connection.commit()
             return Applied(changes=done, stale=count - done)
 
         return await self._do(work)
@@ -123,8 +128,10 @@ class SQLite:
         if change.op == "delete":
             connection.execute(f"DELETE FROM {quote(table.name)} WHERE {quote(table.key)} = ?", (change.key,))
         else:
-            statement = build_upsert(table, change, f"VALUES ({', '.join('?' * len(change.row))})")
-            connection.execute(statement, [_value(table, *item) for item in sorted(change.row.items())])
+            generated = {name for (name,) in connection.execute(GENERATED, (table.name,))}
+            columns = sorted(change.row.keys() - generated)
+            statement = build_upsert(table, columns, f"VALUES ({', '.join('?' * len(columns))})")
+            connection.execute(statement, [_value(table, column, change.row[column]) for column in columns])
         return True
 
     async def forget(self, days: float) -> None:
@@ -212,14 +219,14 @@ class SQLite:
 
 
 @contextmanager
-def _translated() -> Iterator[None]:
-    """Translate SQLite errors in the block into the exceptions of `Database`."""
+def _translated(changes: Sequence[RowChange] = ()) -> Iterator[None]:
+    """Translate SQLite errors in the block into the exceptions of `Database`, which name the tables of `changes`."""
     try:
         yield
     except sqlite3.IntegrityError as error:
-        raise _CONSTRAINTS.get(error.sqlite_errorcode, Poisoned)(f"SQLite: {error}") from error
+        raise _CONSTRAINTS.get(error.sqlite_errorcode, Poisoned)(f"{name_tables(changes)}SQLite: {error}") from error
     except sqlite3.Error as error:
-        raise Unavailable(f"SQLite: {error}") from error
+        raise Unavailable(f"{name_tables(changes)}SQLite: {error}") from error
 
 
 def _value(table: ReplicatedTable, column: str, value: object) -> object:

@@ -11,10 +11,12 @@ from collections.abc import AsyncIterator
 import pytest
 
 from smtp_edge.config.values.extras import advise_extra
+from smtp_edge.control.failing_sinks import find_failing_sinks
 from smtp_edge.features.applications.replication.applier import APPLIED, LATER, NOT_YET, REPEATED, Applier
 from smtp_edge.features.applications.replication.table_changes import build_message
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
+from smtp_edge.sinks.engine.chain import Binding
 from tests.support.servers.postgresql import PostgreSQL
 from tests.unit.smtp_edge.features.applications.deliveries import build_delivery
 from tests.unit.smtp_edge.features.applications.places import TABLES, Place, make_postgresql
@@ -208,3 +210,20 @@ def test_without_asyncpg_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("smtp_edge.features.applications.replication.postgresql.asyncpg", None)
     with pytest.raises(ValueError, match=re.escape(advise_extra("postgres"))):
         Applier("postgresql://x@127.0.0.1/y", TABLES)
+
+
+async def test_health_names_the_table_and_the_error_until_the_change_is_applied(applier, place):
+    def list_findings():
+        return [finding.text for finding in find_failing_sinks([Binding("apply", applier)], 0)]
+
+    place.query("ALTER TABLE parts RENAME good TO fine")
+    await apply(applier, part(7, 1, name="bolt", good=True), key="waits")
+    assert await apply(applier, part(8, 1, name="nut")) == APPLIED
+    (text,) = list_findings()
+    assert text.startswith("sink apply cannot apply a change: table parts: ")
+    assert "good" in text
+    place.query("ALTER TABLE parts RENAME fine TO good")
+    await apply(applier, part(7, 1, name="bolt", good=True), key="waits")
+    assert list_findings() == []
+    await apply(applier, part(9, 1, name="held", price=-1))
+    assert "price" in list_findings()[0]

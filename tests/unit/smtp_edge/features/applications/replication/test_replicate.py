@@ -18,7 +18,7 @@ from smtp_edge.features.applications.replication.replicate import Replicate
 from smtp_edge.features.applications.replication.table_changes import build_message
 from smtp_edge.sinks.api import Mail, Quarantine
 from tests.unit.smtp_edge.features.applications.deliveries import build_delivery
-from tests.unit.smtp_edge.features.applications.places import TABLES, Place
+from tests.unit.smtp_edge.features.applications.places import TABLES, Place, make_postgresql
 from tests.waiting import until
 
 TO, SENDER = "apply@b.replication", "admin@a.replication"
@@ -260,3 +260,49 @@ def test_applier_and_sender_are_made_by_their_names() -> None:
         parse_section(SinkSettings, {"use": "replicate", "with": common | {"to": TO, "sender": SENDER}}),
     ]
     assert [type(binding.sink) for binding in load_bindings(sections)] == [Applier, Replicate]
+
+
+async def copy_changes(source, target, schema, columns, statements, batch_max=100):
+    """Run statements in new tables of integers, and check that each message applies at once and the copy is equal."""
+    tables = {name: {"key": "id", "columns": dict.fromkeys(columns, "integer")} for name in schema}
+    for name, definition in schema.items():
+        for place in (source, target):
+            place.query(f"CREATE TABLE {name} ({definition})")
+    sink = sender_of(source, tables=tables, batch_max=batch_max)
+    applier = target.applier(tables=tables)
+    await sink._send_next()
+    try:
+        for group in statements:
+            for statement in group.split(";"):
+                source.query(statement)
+            while await sink._send_next():
+                delivery = await build_delivery(sink.node.sent[-1].content, key=str(len(sink.node.sent)))
+                assert await applier.deliver(delivery) == [APPLIED]
+            for query in (f"SELECT * FROM {name} ORDER BY id" for name in schema):
+                assert target.query(query) == source.query(query)
+    finally:
+        await sink.stop()
+        await applier.stop()
+
+
+async def test_generated_keys_and_columns_are_copied(place, other_place):
+    identity = "integer GENERATED ALWAYS AS IDENTITY" if place.server else "integer"
+    schema = {"t": f"id {identity} PRIMARY KEY, a integer, b integer GENERATED ALWAYS AS (a * 2) STORED, c {identity}"}
+    statements = ["INSERT INTO t (a) VALUES (1), (2); DELETE FROM t WHERE a = 1", "UPDATE t SET a = 7"]
+    await copy_changes(place, other_place, schema, ["id", "a", "b", "c"], statements)
+
+
+async def test_rows_that_refer_to_each_other_come_and_go_in_one_message(place, other_place):
+    schema = {"t": "id integer PRIMARY KEY, up integer REFERENCES t"}
+    statements = ["INSERT INTO t VALUES (1, NULL), (2, 1); UPDATE t SET up = 2 WHERE id = 1", "DELETE FROM t"]
+    await copy_changes(place, other_place, schema, ["id", "up"], statements)
+
+
+@pytest.mark.peer("initdb")
+@pytest.mark.parametrize("truncate", ["TRUNCATE a CASCADE", "TRUNCATE b, a, c"])
+async def test_related_tables_are_truncated_over_many_messages(server, truncate):
+    parents = {"a": "a", "b": "a", "c": "b"}
+    schema = {name: f"id integer PRIMARY KEY, up integer REFERENCES {parent}" for name, parent in parents.items()}
+    fill = ";".join(f"INSERT INTO {name} VALUES (1, 1), (2, 1), (3, 2)" for name in schema)
+    places = make_postgresql(server), make_postgresql(server)
+    await copy_changes(*places, schema, ["id", "up"], [fill, f"{truncate}; {fill}", truncate], batch_max=2)
