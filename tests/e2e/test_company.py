@@ -13,11 +13,12 @@ import subprocess
 
 import pytest
 
+from smtp_edge.config.load import load_configuration
 from smtp_edge.testing.ports import find_port
 from tests.e2e.clamd import MALWARE, clamd
 from tests.e2e.endpoint_process import Endpoint
 from tests.e2e.machines import SMTPMESH, Machines
-from tests.repository.pages import ROOT
+from tests.repository.pages import BLOCKS, ROOT
 from tests.support.processes.scene import wait_until
 from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.sinks.signatures import dkim_key, verifies
@@ -94,6 +95,7 @@ class Company:
             shutil.copy(EXAMPLE / name, self.folder)
         with (self.folder / "aliases").open("a") as aliases:
             aliases.write("dan: dan@example.net\n")
+        (self.folder / "srs.secret").write_text("a secret of the forwards\n")
         shutil.copy(key, self.folder / "dkim-mesh.pem")
         self.run("sh", "-c", "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mx -keyout tls.pem -out tls.pem")
         for name in ("ann", "bob"):
@@ -248,8 +250,43 @@ def test_the_owner_hears_of_a_post_that_the_provider_refuses(company):
 def test_the_application_gets_only_clean_mail(company, node):
     with pytest.raises(smtplib.SMTPDataError, match="malware"):
         company.send(node, "dee@example.net", "support@example.org", "infected", MALWARE.decode())
-    company.send(node, "dee@example.net", "support@example.org", node)
+    company.send(node, "dee@example.net", "support+42@example.org", node)
     wait_until(lambda: any(post["subject"] == node for post in company.tickets.lines()), 30, "the ticket")
+    (envelope,) = [post["envelope"] for post in company.tickets.lines() if post["subject"] == node]
+    assert (envelope["sender"], envelope["original_recipient"]) == ("dee@example.net", "support+42@example.org")
+    assert envelope["client"].startswith("127.")
+
+
+@pytest.mark.parametrize("node", NODES)
+def test_a_forward_gets_a_sender_that_leads_back_and_a_mailbox_sees_the_real_one(company, node):
+    def find_sent(subject):
+        wait_for(company.main, subject)
+        return next(mail for mail in company.main.messages if subject.encode() in mail.data)
+
+    subject = f"forward at {node}"
+    with company.connect(node, is_staff=False) as client:
+        text = f"From: ann@example.org\r\nSubject: {subject}\r\n\r\n"
+        client.sendmail("dee@example.net", ["dan@example.org", "billing@example.org"], text)
+        sender = find_sent(subject).sender
+        assert re.fullmatch(r"SRS0=.*=example\.net=dee@example\.org", sender)
+        client.sendmail("dan@example.net", sender, text.replace("forward", "returned"))
+    assert find_sent(f"returned at {node}").recipients == ["dee@example.net"]
+    wait_until(lambda: company.list_stored("bob", subject), 30, "the copy")
+    assert company.list_stored("bob", subject)[0].startswith(
+        b"Return-Path: <dee@example.net>\nDelivered-To: bob@example.org\nX-Original-To: billing@example.org\n"
+    )
+
+
+def test_mx1_needs_no_smart_host_of_mx2(company):
+    settings, _ = load_configuration(company.folder / "mx1/node.toml", files=False)
+    assert [host.name for host in settings.smart_host if host.elsewhere] == []
+
+
+@pytest.mark.peer("dovecot")
+def test_dovecot_reads_the_settings_of_the_page(company):
+    (block,) = [block for block in BLOCKS if block.language == "dovecot"]
+    (company.folder / "dovecot.conf").write_text(company.localise(block.text))
+    assert f"maildir:{company.folder}/%d/%n" in company.run("doveconf", "-n", "-c", "dovecot.conf")
 
 
 @pytest.mark.parametrize("node", NODES)

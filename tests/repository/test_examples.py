@@ -1,6 +1,7 @@
 """Every block of code in the manual is parsed, as far as possible by the program that a reader would give it to.
 
-A block with the language `text` shows output or a picture. Tests near the code also run many of the examples.
+A block with the language `text` shows output or a picture. Tests near the code also run many of the examples,
+and tests/e2e/test_company.py gives Dovecot its block.
 """
 
 from __future__ import annotations
@@ -166,7 +167,7 @@ CHECKS: dict[str, Callable[[str, Path], object]] = {
 EXAMPLES = [
     pytest.param(block, id=str(block), marks=[pytest.mark.slow] if block.language == "yaml" else [])
     for block in BLOCKS
-    if block.language != "text" and not block.text.startswith((*UNCHECKED, CLAMD_CONF))
+    if block.language not in ("text", "dovecot") and not block.text.startswith((*UNCHECKED, CLAMD_CONF))
 ]
 
 

@@ -114,13 +114,21 @@ class SRS(Sink):
         secret_file: One secret on each line, the same on all nodes. The first signs and needs 16 bytes; all are
             accepted. `openssl rand -base64 24` makes one.
         local_domains: Further domains, files and tables whose senders stay as they are.
+        outgoing: Rewrite a sender only on the way to a smart host or MX host. Mailboxes, lists and webhooks then see
+            the real one.
     """
 
     checks_existence = False
 
     def __init__(
-        self, domain: str, secret_file: str, local_domains: Sequence[str] = (), now: Callable[[], float] = time.time
+        self,
+        domain: str,
+        secret_file: str,
+        local_domains: Sequence[str] = (),
+        now: Callable[[], float] = time.time,
+        outgoing: bool = False,
     ) -> None:
+        self.events = ("rcpt", "expand", "depart" if outgoing else "data")
         self._domain = canonical_domain(domain)
         self._now = now
         try:
@@ -137,15 +145,21 @@ class SRS(Sink):
         return Accept() if self._scheme.value.reverse(recipient.address, self._today()) else INVALID
 
     async def data(self, message: Message) -> None:
+        """Rewrite the envelope sender on arrival. Raises LookupFailed."""
+        if envelope := await self.depart(message.envelope):
+            message.envelope = envelope
+
+    async def depart(self, envelope: Envelope) -> Envelope | None:
         """Rewrite the envelope sender unless it is empty or in a local domain. Raises LookupFailed."""
-        sender = message.envelope.sender
+        sender = envelope.sender
         domain = canonical_domain(split_address(sender)[2])
         if domain and domain != self._domain and not await self._local.matches(domain):
             try:
-                message.set_sender(self._scheme.value.forward(sender, self._today()))
+                return replace(envelope, sender=parse_mailbox(self._scheme.value.forward(sender, self._today())))
             except SyntaxFault as fault:
                 # Event srs.not_rewritten: A sender could not be rewritten, and stays as it is.
                 log.warning("srs.not_rewritten", sender=sender, reason=str(fault))
+        return None
 
     async def expand(self, message: Message) -> Expansion | None:
         """Pass mail for a rewritten address on to the original sender."""
