@@ -89,7 +89,7 @@ class Applier(Sink):
         """The last errors by the key of their message, oldest first."""
 
     def list_faults(self) -> Sequence[str]:
-        """Return the errors of the messages that could not be applied lately."""
+        """Return the errors of the messages that wait because they could not be applied."""
         now = asyncio.get_running_loop().time()
         return [fault.text for fault in reversed(self._faults.values()) if now < fault.until]
 
@@ -102,7 +102,7 @@ class Applier(Sink):
     def _hold(self, delivery: Delivery, error: Exception) -> Quarantine:
         # Event applier.parked: The changes in a message can never be applied, so the message is held.
         log.warning("applier.parked", queue_id=delivery.queue_id, reason=str(error))
-        self._record_fault(delivery, error)
+        self._faults.pop(delivery.key, None)  # `health` shows held mail with its reason
         return Quarantine(str(error))
 
     async def stop(self) -> None:

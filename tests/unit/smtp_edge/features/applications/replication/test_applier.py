@@ -225,5 +225,5 @@ async def test_health_names_the_table_and_the_error_until_the_change_is_applied(
     place.query("ALTER TABLE parts RENAME fine TO good")
     await apply(applier, part(7, 1, name="bolt", good=True), key="waits")
     assert list_findings() == []
-    await apply(applier, part(9, 1, name="held", price=-1))
-    assert "price" in list_findings()[0]
+    held = await apply(applier, part(9, 1, name="held", price=-1))
+    assert held.reason.startswith("table parts: ")
