@@ -75,15 +75,15 @@ class Node:
         return len(self.keeper.messages) == before and self.calls.waiting("relay A") == 0
 
     def approve(self, notices: list[Kept]) -> None:
-        self._decide(notices, 0)
+        self._decide(notices, "approve")
 
     def refuse(self, notices: list[Kept]) -> None:
-        self._decide(notices, 1)
+        self._decide(notices, "refuse")
 
-    def _decide(self, notices: list[Kept], which: int) -> None:
+    def _decide(self, notices: list[Kept], word: str) -> None:
         (notice,) = [kept for kept in notices if OWNER in kept.recipients]
-        addresses = re.findall(rb"talk-confirm\+[a-z0-9]+@lists\.test", notice.data)
-        self.send(OWNER, addresses[which].decode(), "yes")
+        address = re.search(rf"this address .*{word}s it:\s+(\S+)", notice.data.decode())[1]
+        self.send(OWNER, address, "yes")
 
 
 @pytest.fixture

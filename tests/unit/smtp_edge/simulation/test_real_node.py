@@ -157,8 +157,8 @@ def test_events_wait_for_their_endpoint_and_are_not_counted_as_mail(mesh: Mesh) 
 def test_events_that_always_get_500_do_not_hold_up_the_others(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = ModelledWebhook._ask
 
-    async def refuse_some(sink, queue_id, key, content_type, body):
-        return WebhookAnswer(500) if b"odd" in body else await ask(sink, queue_id, key, content_type, body)
+    async def refuse_some(sink, queue_id, request):
+        return WebhookAnswer(500) if b"odd" in request.body else await ask(sink, queue_id, request)
 
     monkeypatch.setattr(ModelledWebhook, "_ask", refuse_some)
     declare(mesh, "a")

@@ -26,7 +26,7 @@ from smtp_edge.core.send.connection.handshake import Handshake, HandshakeRefused
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.mta_sts import FetchFailed
 from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
-from smtp_edge.features.applications.webhook import Webhook
+from smtp_edge.features.applications.webhook import Webhook, WebhookRequest
 from tests.support.servers.names import Table, names
 
 LOGIN = b64encode(b"ann:MARK/#@1").decode()
@@ -76,7 +76,7 @@ async def post(folder: Path, url: str = "https://far.test/in/MARK?k=MARK-2") -> 
     (secret := folder / "secret").write_text("whsec_" + "MARK" * 8)
     await (sink := Webhook(url, str(secret), proxy=True)).start()
     try:
-        return (await sink._post("key", "application/json", body)).text
+        return (await sink._post(WebhookRequest("key", "application/json", body))).text
     except ServerOut as error:
         return str(error)
     finally:

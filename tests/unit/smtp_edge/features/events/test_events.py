@@ -151,8 +151,8 @@ async def test_mail_to_the_address_of_events_is_not_posted() -> None:
 
 async def test_an_event_that_is_never_answered_does_not_pause_the_endpoint() -> None:
     class Endpoint(ModelledWebhook):
-        async def _post(self, key, content_type, body):
-            if key == "1":
+        async def _post(self, request):
+            if request.key == "1":
                 raise ServerOut("no answer in time")
             return WebhookAnswer(204)
 
@@ -164,7 +164,7 @@ async def test_an_event_that_is_never_answered_does_not_pause_the_endpoint() -> 
 @pytest.mark.parametrize(("status", "is_stuck"), [(400, True), (500, True), (None, True), (503, False)])
 async def test_an_event_counts_as_stuck_unless_its_failure_pauses_the_endpoint(status, is_stuck) -> None:
     class Endpoint(ModelledWebhook):
-        async def _post(self, key, content_type, body):
+        async def _post(self, request):
             if status is None:
                 raise ServerOut("no answer")
             return WebhookAnswer(status)
@@ -179,14 +179,14 @@ async def test_events_share_the_connections_and_one_that_fails_or_hangs_stops_no
     running, counts, last = set(), [], asyncio.Event()
 
     class Endpoint(ModelledWebhook):
-        async def _post(self, key, content_type, body):
-            running.add(key)
+        async def _post(self, request):
+            running.add(request.key)
             counts.append(len(running))
-            await (last.wait() if key == "1" else asyncio.sleep(0))
-            if key == "9":
+            await (last.wait() if request.key == "1" else asyncio.sleep(0))
+            if request.key == "9":
                 last.set()
-            running.remove(key)
-            return WebhookAnswer(500 if key == "2" else 204)
+            running.remove(request.key)
+            return WebhookAnswer(500 if request.key == "2" else 204)
 
     sink = Endpoint(None, 3)
     async with asyncio.timeout(LIMIT_S):
