@@ -84,7 +84,7 @@ SERVICES = MASTER.replace("127.0.0.1:{port}", "smtp") + (
     "pickup unix n - n 60 1 pickup\n"
 )
 QUEUES = "incoming active deferred hold bounce defer trace corrupt flush saved private public pid maildrop"
-OWN_FIELDS = ("received", "delivered-to")
+OWN_FIELDS = ("received", "delivered-to", "x-original-to")
 """The header fields that each relay writes in its own way."""
 
 
