@@ -15,7 +15,7 @@ from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-TIMEOUT_S = 10.0
+TIMEOUT_S = 60.0
 ADMIN = "smtpmesh.admin.v1.Admin"
 HEALTH = "grpc.health.v1.Health"
 

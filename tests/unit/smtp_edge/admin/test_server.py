@@ -25,6 +25,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.e2e import reflection_client
 from tests.unit.smtp_edge.admin.network_calls import call_over_tls, network_address, port_of
 from tests.unit.smtp_edge.admin.views import FakeView, Served, make_identity
+from tests.waiting import LIMIT_S
 
 ANYWHERE = "0.0.0.0"
 NODE = '[node]\nname = "x"\n[[route]]\nvia = ["mx"]\n'
@@ -205,6 +206,7 @@ def test_the_client_of_the_manual_reads_a_status_over_the_network(
     code = client + textwrap.indent(table, "    ")
     code = code.replace("mx1.example.org:7947", f"127.0.0.1:{port_of(networked)}")
     code = re.sub("[0-9a-f]{32}", networked.view.identity.node_id, code)
+    code = re.sub(r"timeout=\d+", f"timeout={LIMIT_S}", code)
     monkeypatch.chdir(folder)
     exec(code, {})
     assert "relay-a has accepted 7 messages\na unknown chosen 10.0 False\n" in capsys.readouterr().out

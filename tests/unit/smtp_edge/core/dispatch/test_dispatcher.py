@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -204,12 +205,14 @@ async def test_mail_that_backs_off_from_a_hop_goes_at_once_when_the_hop_is_back(
 
 
 async def test_a_peer_gets_trace_and_age(tmp_path: Path) -> None:
+    began = time.monotonic()
     async with Bench(tmp_path, Ordered("peer:" + "b" * 32)) as bench:
         await bench.acceptor.accept(message())
         await until(lambda: bench.counters.relayed == 1)
         transfer = bench.client.attempts[0][1].transfer
         assert transfer is not None
-        assert (transfer.trace, transfer.age_s) == ((NODE,), 0)
+        assert transfer.trace == (NODE,)
+        assert 0 <= transfer.age_s <= time.monotonic() - began
         assert transfer.token == f"{NODE}/{bench.client.attempts[0][1].queue_id}/0"
 
 

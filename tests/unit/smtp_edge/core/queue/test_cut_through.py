@@ -401,7 +401,8 @@ async def test_a_slow_domain_pauses_all_direct_delivery_except_for_strangers(
 
 async def test_large_mail_has_more_time(store: SQLiteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cut_through, "PASS_S", 0.01)
-    monkeypatch.setattr(cut_through, "PASS_BYTES_PER_S", 10_000)
+    monkeypatch.setattr(cut_through, "PASS_BYTES_PER_S", 100)
+    monkeypatch.setattr(cut_through, "PASS_MAX_S", LIMIT_S)
     large = begin(store, build_new(data=await spooled(tmp_path)))
     small = begin(store)
     assert await wait_outcome(small) is False, "it does not stand behind the large one"

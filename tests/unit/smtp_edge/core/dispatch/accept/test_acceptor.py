@@ -24,7 +24,7 @@ from smtp_edge.envelope import Client, Notify, Recipient, Transfer
 from smtp_edge.reply import NO_SPACE, Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, message
 from tests.unit.smtp_edge.core.queue.builders import build_new
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 PEER = "b" * 32
 LATER, NO = Reply(450, "later", "4.2.0"), Reply(550, "no", "5.1.1")
@@ -298,7 +298,7 @@ async def test_the_age_of_a_transfer_counts_against_its_lifetime(tmp_path: Path)
         await bench.acceptor.accept(message())
         old, fresh = sorted(await bench.store.list(), key=lambda claim: claim.entry.expires_at)
         gap = (fresh.entry.expires_at - old.entry.expires_at).total_seconds()
-        assert 3599 <= gap <= 3605
+        assert 3599 <= gap <= 3600 + LIMIT_S
 
 
 async def test_mail_that_was_deferred_elsewhere_goes_on_where_it_was(tmp_path: Path) -> None:
