@@ -158,6 +158,7 @@ def test_retry_after_and_the_quota_of_an_ses_account_are_obeyed(folder: Path) ->
         wait_until(lambda: len(provider.sent) == 4, 60, "the rest, after a probe has seen the new quota")
 
 
+@pytest.mark.release
 def test_a_relay_of_an_earlier_release_routes_through_the_api_exit_of_a_new_one(folder: Path) -> None:
     release = unpack_release("0c7fa85")
     if release is None:

@@ -116,6 +116,7 @@ def test_all_nodes_change_or_none(folder: Path) -> None:
         assert not account(cluster, submitter).lost
 
 
+@pytest.mark.release
 @pytest.mark.peer("sshd")
 @pytest.mark.usefixtures("sshd")
 def test_a_node_of_an_earlier_release_is_named(folder: Path) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.small_disk import fill, small_disk
+from tests.long_form import for_release
 from tests.support.processes.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
 from tests.support.processes.scene import wait_until
 
@@ -58,7 +59,7 @@ def test_the_archive_file_exists_when_the_client_gets_250(folder: Path) -> None:
         wait_kept(keeper, 5)
 
 
-@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("policy", [POLICIES[0], *for_release(*POLICIES[1:])])
 def test_a_disk_that_is_gone_full_or_something_else_means_what_the_binding_says(folder: Path, policy: str) -> None:
     vault, disk = folder / "vault", folder / "disk"
     vault.mkdir()

@@ -26,6 +26,7 @@ from smtp_edge.features.applications.dkim import DKIM
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.e2e import nameservers
 from tests.e2e.nameservers import Nameservers
+from tests.long_form import for_release
 from tests.support.processes.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
 
 pytestmark = [
@@ -237,7 +238,7 @@ def through_three_faults(folder: Path, policy: str, temperror: str) -> None:
         assert sum(b"spf=" in kept.data for kept in keeper.messages) == 1, "nothing is said of what was not looked at"
 
 
-@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("policy", [POLICIES[0], *for_release(*POLICIES[1:])])
 def test_a_dns_that_is_stopped_down_or_mad_means_what_the_binding_says(folder: Path, policy: str) -> None:
     through_three_faults(folder, policy, "fail")
 

@@ -29,6 +29,7 @@ from tests.e2e.corpora import (
     files_of,
     with_crlf,
 )
+from tests.long_form import for_release
 from tests.support.servers.keeper import Keeper
 
 
@@ -52,7 +53,7 @@ def corpus(request: pytest.FixtureRequest) -> tuple[str, list[Path]]:
 
 
 @pytest.mark.rfc("5321 3.6.3", "5321 4.4b", "5321 6.4")
-@pytest.mark.parametrize("way", ["data", "bdat"])
+@pytest.mark.parametrize("way", ["data", *for_release("bdat")])
 def test_each_message_arrives_octet_by_octet(scene: Scene, corpus: tuple[str, list[Path]], way: str) -> None:
     name, files = corpus
     sent = {
@@ -65,7 +66,7 @@ def test_each_message_arrives_octet_by_octet(scene: Scene, corpus: tuple[str, li
     assert [path.name for who, (path, data) in sent.items() if arrived[who] != data] == []
 
 
-@pytest.mark.parametrize("way", ["data", "bdat"])
+@pytest.mark.parametrize("way", [*for_release("data"), "bdat"])
 def test_as_it_lies_there_it_is_refused_for_its_line_ends_or_arrives(
     scene: Scene, corpus: tuple[str, list[Path]], way: str
 ) -> None:

@@ -40,6 +40,7 @@ def join(cluster: Cluster, *names: str) -> None:
     wait_members(cluster, admin_calls(cluster))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("store", ["copies", pytest.param("postgresql", marks=pytest.mark.peer("initdb"))])
 def test_holds_survive_an_upgrade_and_takeovers_in_both_directions(folder: Path, store: str) -> None:
     if (old := unpack_release("c872b52f")) is None:

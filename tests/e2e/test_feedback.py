@@ -191,6 +191,7 @@ def test_the_list_outlives_the_data_folder_and_its_export_restores_it(folder: Pa
             assert (run("add", "--file", str(file)), run("export")) == ("1200 addresses suppressed\n", exported)
 
 
+@pytest.mark.release
 def test_the_list_and_the_reports_of_the_last_release_are_kept_and_shared(folder: Path) -> None:
     if (release := unpack_release("7d6a66ec")) is None:
         pytest.skip("this checkout lacks the release")

@@ -18,6 +18,7 @@ from tests.support.servers.keeper import Keeper
 MAIL = b"Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?= <b>\r\nMessage-ID: <crossing@demo.test>\r\n\r\nhello\r\n"
 
 
+@pytest.mark.release
 def test_mail_is_found_and_counted_once_over_two_relays_and_an_upgrade(folder: Path) -> None:
     old = unpack_release("0c7fa85")
     if old is None:

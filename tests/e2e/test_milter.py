@@ -27,6 +27,7 @@ from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.clamd import MALWARE, clamd, lie
 from tests.e2e.milter_daemon import Filter
+from tests.long_form import for_release
 from tests.support.processes.operator_commands import smtpmesh
 from tests.support.processes.scene import wait_until
 from tests.support.servers.keeper import Keeper
@@ -352,7 +353,7 @@ def test_mail_quarantined_by_rspamd_waits_until_it_is_released(folder: Path, rsp
 
 
 @pytest.mark.peer("opendkim", "dkimverify")
-@pytest.mark.parametrize("policy", ["tempfail", "accept", "quarantine"])
+@pytest.mark.parametrize("policy", ["tempfail", *for_release("accept", "quarantine")])
 def test_a_filter_that_is_down_stopped_or_mad_means_what_the_binding_says(folder: Path, policy: str) -> None:
     with (
         opendkim(folder / "opendkim") as (signer, key),
@@ -389,7 +390,7 @@ def test_a_filter_that_is_down_stopped_or_mad_means_what_the_binding_says(folder
 
 
 @pytest.mark.peer("rspamd")
-@pytest.mark.parametrize("policy", ["tempfail", "accept", "quarantine"])
+@pytest.mark.parametrize("policy", ["accept", *for_release("tempfail", "quarantine")])
 def test_a_filter_that_fails_while_it_replaces_a_body_has_changed_nothing(folder: Path, policy: str) -> None:
     with (
         rspamd_daemon(folder / "rspamd") as (filter_, address, _),

@@ -17,6 +17,7 @@ import pytest
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.process import SOURCE_ROOT
+from tests.long_form import for_release
 from tests.support.processes.one_relay import POLICIES, check_policy, one_relay, send, wait_kept
 from tests.support.processes.scene import records, wait_until
 
@@ -84,7 +85,7 @@ def test_a_hook_is_asked_at_every_stage_and_its_answers_count(folder: Path) -> N
         assert [one.body for one in keeper.named(b"Subject: large")] == [large]
 
 
-@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("policy", [POLICIES[0], *for_release(*POLICIES[1:])])
 @pytest.mark.parametrize("stage", ["rcpt", "data"])
 def test_a_hook_that_is_stopped_down_or_mad_means_what_the_binding_says(folder: Path, policy: str, stage: str) -> None:
     with hook(folder) as service, one_relay(folder / "c", service.settings(policy, stage)) as (relay, keeper):

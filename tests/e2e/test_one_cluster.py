@@ -189,6 +189,7 @@ def test_a_frozen_node_is_named_and_fails_only_what_needs_it(relays: list[Relay]
     wait_until(lambda: ask(a, "queue", "--everywhere").exit_code == 0, 30, "the relay answers again")
 
 
+@pytest.mark.release
 def test_an_old_release_is_named_and_breaks_nothing(folder: Path) -> None:
     old = unpack_release("0c7fa85")
     if old is None:

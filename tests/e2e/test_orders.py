@@ -53,6 +53,7 @@ def allow_changes(cluster: Cluster) -> None:
         edit(relay, "[admin]\n", '[admin]\npeers = "change"\n')
 
 
+@pytest.mark.release
 def test_no_order_is_lost_and_no_undone_one_returns_beside_release_0_5_0(folder: Path) -> None:
     if (old := unpack_release("46fd5f4f")) is None:
         pytest.skip("this checkout does not have the commit 46fd5f4f")

@@ -86,6 +86,7 @@ def test_the_ledger_separates_losses_and_explained_and_unexplained_duplicates() 
     assert classes_of_doubles(ledger) == {"the 250 was not yet recorded": 1, "unexplained": 1}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "plan",
     [Plan(0, count=300), Plan(0, count=60, single=True, recipients=5, sessions=3), Plan(0, count=200, rate=1000)],

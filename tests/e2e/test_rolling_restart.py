@@ -40,7 +40,7 @@ def read_script() -> str:
     return str(script)
 
 
-@pytest.mark.parametrize("release", RELEASES if FULL else RELEASES[-2:])
+@pytest.mark.parametrize("release", RELEASES if FULL else RELEASES[-1:])
 def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, release: str) -> None:
     letters = "ABCDE" if FULL else "ABC"
     if (old := unpack_release(release)) is None:

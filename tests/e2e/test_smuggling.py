@@ -24,7 +24,7 @@ import pytest
 from smtp_edge.testing.ports import find_port
 from smtp_edge.testing.records import ID_HEADER
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.support.processes.scene import records, wait_until
 from tests.support.servers.postfix import Postfix, missing
 
@@ -167,7 +167,7 @@ def test_smuggling_succeeds_against_postfix_without_our_relay(folder: Path) -> N
 
 @pytest.mark.peer("postfix")
 @pytest.mark.skipif(bool(missing()), reason=missing() or "postfix")
-@pytest.mark.parametrize("guards", ["as it comes", "guards down"])
+@pytest.mark.parametrize("guards", [*for_release("as it comes"), "guards down"])
 def test_no_message_becomes_two_in_a_postfix_behind_us(folder: Path, guards: str) -> None:
     exit_port, repairing_port, refusing_port = find_port(set()), find_port(set()), find_port(set())
     with contextlib.ExitStack() as stack:

@@ -8,7 +8,7 @@ import pytest
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.ledger import to_text
 from smtp_edge.tools.demo.submit import Submitter
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.support.processes.operator_commands import stop
 from tests.support.processes.scene import account, admin_calls, cut_off, drain, events, wait_members, wait_until
 
@@ -45,7 +45,7 @@ def test_a_lost_answer_between_relays_never_doubles_a_message(folder: Path, vict
         assert all(line["next_hop"].startswith("peer:") for line in accepted)
 
 
-@pytest.mark.parametrize("end", ["killed", "stopped"])
+@pytest.mark.parametrize("end", ["killed", *for_release("stopped")])
 def test_a_peer_that_goes_in_the_middle_of_a_stream_loses_nothing(folder: Path, end: str) -> None:
     with Cluster(folder, relays=("A", "B"), hosts=(HostPlan("S", 2000),)) as cluster:
         cut_off(cluster, "relay A")

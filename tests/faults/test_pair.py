@@ -5,7 +5,6 @@ A few of every kind here; each one with `SMTPMESH_E2E_FULL=1`.
 
 from __future__ import annotations
 
-import itertools
 from pathlib import Path
 
 import pytest
@@ -14,13 +13,14 @@ from tests.faults.fork_server import ForkServer
 from tests.faults.pair import Role, SharedFiles, dry_run_pair, kill_one
 from tests.faults.strace import Point, choose, find_points
 from tests.faults.trial import FILES, NETWORK, Scenario, Trial, run_trials
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 
 pytestmark = pytest.mark.peer("strace")
 CHOSEN = {FILES: 3, NETWORK: 2}
 
 
-@pytest.mark.parametrize(("scenario", "victim"), list(itertools.product(CHOSEN, Role)), ids=lambda value: value.name)
+@pytest.mark.parametrize("victim", Role, ids=lambda value: value.name)
+@pytest.mark.parametrize("scenario", [NETWORK, *for_release(FILES)], ids=lambda value: value.name)
 async def test_a_relay_that_is_killed_doubles_nothing_at_its_peer(
     fork_server: ForkServer, tmp_path: Path, scenario: Scenario, victim: Role
 ) -> None:

@@ -90,7 +90,7 @@ def test_a_release_needs_the_scorecard_and_each_part_of_the_trial_that_it_has_no
     assert not (tmp_path / "release").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.peer("git")
 def test_all_files_of_a_release_have_one_version_and_a_checksum(
     make_release: Callable[..., None], tmp_path: Path

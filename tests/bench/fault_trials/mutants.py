@@ -9,7 +9,7 @@ shows the conditions that are tested through one part only.
 
 Each mutant replaces its function in a fork of a process that has collected the tests. No file is changed. It meets only
 the tests that run its line, the likeliest first, until one fails or they have taken `--patience` seconds. Tests that
-need another program, or that only a release needs, are left out.
+need another program are left out.
 
 Each mutant that survives is printed. It needs a test, unless it behaves as the original does or shows a condition that
 can go. The exit code is 1 if more than a tenth survive.
@@ -346,7 +346,7 @@ def main() -> int:
     draw = draw_parts if arguments.parts else draw_mutants
     mutants = draw(modules, arguments.count, random.Random(arguments.seed))
     trial = Trial(modules, mutants, arguments.patience)
-    tier = "not (peer or release)"
+    tier = "not peer"
     with tempfile.TemporaryDirectory() as folder:  # each fork empties it, because none lives to clean up
         options = ["-qq", "-s", "-p", "no:cacheprovider", "--basetemp", f"{folder}/tests", "-m", tier]
         pytest.main([*options, *tests], plugins=[trial])

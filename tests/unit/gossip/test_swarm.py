@@ -25,7 +25,7 @@ def test_a_seed_replays_to_the_byte(seed: int) -> None:
     assert Swarm(seed).run() == Swarm(seed).run()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_seed_replays_to_the_byte_in_another_process() -> None:
     told = set()
     for hash_seed in ("1", "2"):

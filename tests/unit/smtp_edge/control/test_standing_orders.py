@@ -15,6 +15,7 @@ from smtp_edge.control.orders.book import FILE
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.store import SimulatedStore
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 SENDER = "ann@example.org"
@@ -311,7 +312,7 @@ def test_an_order_holds_at_every_node(scene, situation):
     scene.check(is_in_force=situation(scene))
 
 
-@pytest.mark.parametrize("peers", ["none", "read"])
+@pytest.mark.parametrize("peers", ["none", *for_release("read")])
 def test_a_node_that_allows_no_changes_takes_no_order_of_others_but_keeps_its_own(scene, peers):
     scene.start(peers=peers, database=True)
     scene.give()
@@ -391,8 +392,7 @@ def test_a_pin_ends_at_the_same_moment_whatever_the_clocks_say(scene):
     ("absence", "offset_s", "decision"),
     [
         ("stopped", 7200, OrderAction.REMOVE),
-        ("stopped before the stop", 0, OrderAction.RELEASE),
-        ("cut off", 7200, OrderAction.RELEASE),
+        *for_release(("stopped before the stop", 0, OrderAction.RELEASE), ("cut off", 7200, OrderAction.RELEASE)),
     ],
 )
 def test_a_resume_releases_no_mail_that_a_removal_has_missed(scene, absence, offset_s, decision):

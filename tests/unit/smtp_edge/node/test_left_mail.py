@@ -6,6 +6,7 @@ import pytest
 
 from smtp_edge.simulation import Mesh
 from smtp_edge.testing.faults import HostReply
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -64,9 +65,11 @@ def read_reports(mesh):
     [
         (3, "", "a", ""),
         (3, 'require_tags = ["eu"]', "ab", ""),
-        (3, 'require_tags = ["eu"]', "a", " (2 deliveries waited there)"),
-        (3, "transit = false", "a", " (2 deliveries waited there)"),
-        (0, "transit = false", "a", " (2 deliveries waited there)"),
+        *for_release(
+            (3, 'require_tags = ["eu"]', "a", " (2 deliveries waited there)"),
+            (3, "transit = false", "a", " (2 deliveries waited there)"),
+            (0, "transit = false", "a", " (2 deliveries waited there)"),
+        ),
     ],
 )
 def test_only_mail_that_had_no_copy_is_reported_after_a_takeover(tmp_path, free, rule, tagged, suffix):
@@ -76,7 +79,7 @@ def test_only_mail_that_had_no_copy_is_reported_after_a_takeover(tmp_path, free,
         assert read_reports(mesh.run(30)) == [f"unreachable: a{suffix}"] * 2
 
 
-@pytest.mark.parametrize(("bound", "is_held", "count"), [(2, False, 2), (2, True, 5), (0, True, 0)])
+@pytest.mark.parametrize(("bound", "is_held", "count"), [(2, False, 2), *for_release((2, True, 5), (0, True, 0))])
 def test_a_stopped_node_is_missed_if_it_has_mail_without_a_copy(tmp_path, bound, is_held, count):
     """A node advertises its held mail as one sum, so all of it is reported if some is left."""
     with Mesh(sample_s=0) as mesh:
@@ -100,7 +103,8 @@ def test_the_keeper_and_a_witness_still_know_of_a_takeover_after_their_restarts(
 
 
 @pytest.mark.parametrize(
-    ("end", "report"), [(Mesh.kill, "unreachable: a"), (Mesh.stop, "stopped: a (3 deliveries waited there)")]
+    ("end", "report"),
+    [(Mesh.kill, "unreachable: a"), *for_release((Mesh.stop, "stopped: a (3 deliveries waited there)"))],
 )
 def test_empty_copies_overrule_the_last_advertisement_except_after_a_clean_stop(tmp_path, monkeypatch, end, report):
     with Mesh(sample_s=0) as mesh:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.simulation import HostReply, Mesh
+from tests.long_form import for_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.mesh(sample_s=0)]
 
@@ -101,7 +102,7 @@ def test_a_host_has_its_connections_back_half_a_minute_after_three_restarts(mesh
     assert mesh.queued < 10
 
 
-@pytest.mark.parametrize("entry", ["a", "c"])
+@pytest.mark.parametrize("entry", ["a", *for_release("c")])
 def test_urgent_mail_overtakes_a_backlog_at_another_relays_exit(mesh: Mesh, tmp_path: Path, entry: str) -> None:
     mesh.host("provider", capacity_mps=10)
     for name in "abc":
@@ -116,7 +117,7 @@ def test_urgent_mail_overtakes_a_backlog_at_another_relays_exit(mesh: Mesh, tmp_
     assert mesh.delay_s(95, 4, 14) < 2
 
 
-@pytest.mark.parametrize("entry", ["b", "c"], ids=["the relay with the exit", "a third relay"])
+@pytest.mark.parametrize("entry", ["b", *for_release("c")], ids=["the relay with the exit", "a third relay"])
 def test_the_backlog_of_one_relay_does_not_shut_out_the_mail_of_another(mesh: Mesh, entry: str) -> None:
     add_relays(mesh, a=0, b=10, c=0)
     send_burst(mesh, "a", 220)
@@ -127,7 +128,9 @@ def test_the_backlog_of_one_relay_does_not_shut_out_the_mail_of_another(mesh: Me
 
 
 @pytest.mark.parametrize(
-    ("here", "there"), [(["quick"], ["slow"]), ([], ["slow"]), (["quick", "slow"], [])], ids=["beside", "alone", "own"]
+    ("here", "there"),
+    [(["quick"], ["slow"]), *for_release(([], ["slow"]), (["quick", "slow"], []))],
+    ids=["beside", "alone", "own"],
 )
 def test_a_host_whose_replies_come_late_and_together_is_used_fully(mesh: Mesh, here: list, there: list) -> None:
     mesh.host("quick", capacity_mps=2)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from router.decision import RouteQuery
 from smtp_edge.config.sections.canary import CanarySettings
 from smtp_edge.simulation import HostReply, read_mesh
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,9 @@ def find_sender(mesh):
     return min(mesh.relays.values(), key=lambda relay: relay.node_id).name
 
 
-@pytest.mark.parametrize("layout", [None, {"r1": [], "r2": ["a"], "r3": ["b"]}], ids=["everywhere", "apart"])
+@pytest.mark.parametrize(
+    "layout", [None, *for_release({"r1": [], "r2": ["a"], "r3": ["b"]})], ids=["everywhere", "apart"]
+)
 def test_a_swallowing_host_gets_only_canaries_until_they_arrive_again(mesh, layout):
     build(mesh, layout, share=0.3)
     mesh.load("r1", 4)

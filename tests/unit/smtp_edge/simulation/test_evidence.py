@@ -4,6 +4,7 @@ import pytest
 
 from smtp_edge.admin.outage_words import name_subject, sort_by_harm
 from smtp_edge.simulation import HostReply
+from tests.long_form import for_release
 from tests.unit.smtp_edge.simulation.outage_records import PAUSED, read_outages
 
 pytestmark = pytest.mark.slow
@@ -40,7 +41,9 @@ def test_the_refusal_of_a_spare_becomes_a_note_also_for_a_node_without_exits(mes
     assert list(mesh.run(10).health("edge")) == []
 
 
-@pytest.mark.parametrize("reply", [PAUSED, HostReply("535 5.7.8 Wrong password", at="auth")], ids=["mail", "login"])
+@pytest.mark.parametrize(
+    "reply", [PAUSED, *for_release(HostReply("535 5.7.8 Wrong password", at="auth"))], ids=["mail", "login"]
+)
 def test_a_refusal_stays_critical_while_mail_waits(mesh, reply):
     mesh.host("main")
     mesh.relay("a", ["main"])
@@ -82,7 +85,7 @@ def test_only_mail_of_the_same_sender_ends_its_refusal_at_another_node(mesh):
     assert list_findings(mesh.run(15)) == []
 
 
-@pytest.mark.parametrize("fault", ["block", "hang", "partition"])
+@pytest.mark.parametrize("fault", ["block", *for_release("hang", "partition")])
 def test_a_fault_of_one_link_is_no_outage_of_the_provider(mesh, fault):
     declare(mesh, "ab")
     for name in "ab":

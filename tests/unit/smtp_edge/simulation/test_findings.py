@@ -14,6 +14,7 @@ from smtp_edge.core.dispatch.returned_mail import LOOPING
 from smtp_edge.node.node import Node
 from smtp_edge.simulation import HostReply, Mesh
 from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +36,7 @@ def read(mesh: Mesh) -> list[tuple[str, str, int]]:
     return [(finding.key, finding.level.word, finding.waiting) for finding in mesh.health(notes=True)]
 
 
-@pytest.mark.parametrize("reply", [PAUSED, "451 4.3.0 Temporary local error, try again later", "451 no"])
+@pytest.mark.parametrize("reply", [PAUSED, *for_release("451 4.3.0 Temporary local error, try again later", "451 no")])
 def test_a_host_that_takes_no_mail_is_one_critical_finding_until_it_does(mesh: Mesh, reply: str) -> None:
     declare(mesh)
     mesh.answer("out", HostReply(reply, "dot"))

@@ -7,6 +7,7 @@ import pytest
 from smtp_edge.base.monitoring.findings import CRITICAL, WARNING
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.bench.lab.rule_scenarios import all_hosts_slow_down
+from tests.long_form import for_release
 from tests.unit.smtp_edge.simulation.admin_calls import ask
 
 BEGINS = 6
@@ -124,7 +125,7 @@ def test_urgent_mail_is_no_test_while_other_mail_comes(mesh):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("stage", "until"), [("dot", 400), ("rcpt", 400)])
+@pytest.mark.parametrize(("stage", "until"), [("dot", 400), *for_release(("rcpt", 400))])
 def test_a_lasting_change_becomes_the_usual_time(mesh, stage, until):
     declare(mesh, rate_mps=0.1)
     mesh.hang("main", stage, delay_s=8, since=BEGINS)

@@ -11,6 +11,7 @@ from smtp_edge.simulation import HostReply
 from smtp_edge.tools.web.page_data import build_page
 from smtp_edge.tools.web.sample import Sample
 from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -36,10 +37,12 @@ async def read_views(node):
         ([], lambda mesh: None, "up", "ready"),
         ([], lambda mesh: mesh.kill("a"), "down", "down"),
         ([], lambda mesh: mesh.drain("a"), "draining", "draining"),
-        ([], lambda mesh: mesh.answer("a", ACCOUNT_CLOSED), "refusing", "refusing mail"),
-        ([], lambda mesh: mesh.answer("a", OUT_OF_ORDER), "refusing", "refusing mail"),
-        ([], lambda mesh: mesh.swallow("a"), "set-aside", "set aside"),
-        (["60/day"], lambda mesh: None, "out-of-quota", "out of quota"),
+        *for_release(
+            ([], lambda mesh: mesh.answer("a", ACCOUNT_CLOSED), "refusing", "refusing mail"),
+            ([], lambda mesh: mesh.answer("a", OUT_OF_ORDER), "refusing", "refusing mail"),
+            ([], lambda mesh: mesh.swallow("a"), "set-aside", "set aside"),
+            (["60/day"], lambda mesh: None, "out-of-quota", "out of quota"),
+        ),
     ],
     ids=["sound", "down", "drained", "suspended", "deferring", "set aside", "out of quota"],
 )

@@ -6,6 +6,7 @@ import pytest
 
 from router.decision import Hop
 from smtp_edge.simulation import HostReply, Mesh, MeshError
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -109,7 +110,9 @@ def test_a_burst_stays_at_its_relay_if_the_hidden_rate_is_the_accounts() -> None
         assert "(the limit is the account's)" in mesh.relays["a"].node.engine.limits.describe(Hop.parse("host:s"))
 
 
-@pytest.mark.parametrize(("limit", "count", "within_s"), [("10/second", 400, 19), ("100/30 seconds", 290, 25)])
+@pytest.mark.parametrize(
+    ("limit", "count", "within_s"), [("10/second", 400, 19), *for_release(("100/30 seconds", 290, 25))]
+)
 def test_a_burst_uses_all_relays_if_the_hidden_rate_is_for_each_address(limit: str, count: int, within_s: int) -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("s", hidden_address_limits=[limit], reply_delay_s=0.25)

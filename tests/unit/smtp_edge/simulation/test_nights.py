@@ -121,7 +121,7 @@ def check_end(fault, outage, attempts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*for_release(0), *range(1, 50 if FULL else 3)])
+@pytest.mark.parametrize("seed", [*for_release(0, 1), *range(2, 50 if FULL else 3)])
 def test_each_fault_that_mail_met_has_one_entry_and_health_is_ok_ten_minutes_later(seed, monkeypatch):
     with Mesh(seed=seed) as mesh:
         attempts = record_attempts(mesh, monkeypatch)

@@ -5,6 +5,7 @@ import pytest
 from router.settings import RouterSettings
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,7 @@ def test_the_second_provider_gets_what_the_first_objects_to(reply, layout):
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("reply", [FORM, UNEXPLAINED])
+@pytest.mark.parametrize("reply", [FORM, *for_release(UNEXPLAINED)])
 def test_mail_that_the_backup_objects_to_leaves_when_the_first_provider_is_back(reply, layout):
     with open_mesh() as mesh:
         build(mesh, second=reply, layout=layout)
@@ -117,7 +118,7 @@ def test_a_verdict_is_taken_to_no_other_provider(reply):
         assert count_taken(mesh, "second") == 0
 
 
-@pytest.mark.parametrize("cap", [0, 10])
+@pytest.mark.parametrize("cap", [0, *for_release(10)])
 def test_neither_time_nor_a_restart_renews_the_allowance_for_unexplained_refusals(cap):
     with open_mesh(unexplained_moves_max=cap) as mesh:
         build(mesh, first=UNEXPLAINED)

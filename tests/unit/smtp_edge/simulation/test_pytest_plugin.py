@@ -46,7 +46,7 @@ def test_the_examples_of_the_documentation_pass(pytester):
     run_examples(pytester, CLUSTER_FILE).assert_outcomes(passed=6)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_example_fails_without_failover(pytester):
     pytester.makeconftest(WITHOUT_FAILOVER)
     result = run_examples(pytester, CLUSTER_FILE.replace('["main", "second"]', '["main"]'))

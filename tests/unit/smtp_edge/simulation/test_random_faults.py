@@ -96,7 +96,7 @@ def test_a_random_cluster_keeps_all_invariants(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", RARE_FAULTS)
+@pytest.mark.parametrize("case", for_release(*RARE_FAULTS))
 def test_rare_faults_keep_all_invariants(case: str) -> None:
     seed, count = RARE_FAULTS[case]
     assert not plan_experiment(seed).run(list(range(1, count + 1))).broken

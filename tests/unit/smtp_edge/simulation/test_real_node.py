@@ -319,7 +319,7 @@ with Mesh(seed=3, copies=2, delivery_events=True) as mesh:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_seed_with_all_features_gives_the_same_run_in_another_process() -> None:
     first, second = (
         subprocess.check_output([sys.executable, "-c", REPLAY], env={"PYTHONHASHSEED": seed}, text=True, timeout=120)

@@ -6,6 +6,7 @@ import pytest
 
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.testing.faults import Stage
+from tests.long_form import for_release
 from tests.unit.smtp_edge.simulation.refusing_host import DOMAINS, NAMED_S, REFUSES_UNTIL, USED_AGAIN_S, is_named
 
 
@@ -16,11 +17,13 @@ from tests.unit.smtp_edge.simulation.refusing_host import DOMAINS, NAMED_S, REFU
         (2, 554, "greeting", False),
         (2, 550, "mail", False),
         (2, 554, "rcpt", True),
-        (2, 554, "dot", False),
-        (3, 550, "rcpt", False),
-        (3, 554, "dot", True),
-        (5, 554, "mail", True),
-        (5, 550, "dot", False),
+        *for_release(
+            (2, 554, "dot", False),
+            (3, 550, "rcpt", False),
+            (3, 554, "dot", True),
+            (5, 554, "mail", True),
+            (5, 550, "dot", False),
+        ),
     ],
 )
 def test_one_of_several_hosts_refuses_everything(hosts: int, code: int, at: Stage, burst: bool) -> None:

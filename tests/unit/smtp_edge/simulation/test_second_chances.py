@@ -4,6 +4,7 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
+from tests.long_form import for_release
 from tests.unit.smtp_edge.simulation.one_provider import APP, build, count_attempts, count_taken, find_longest_s, send
 
 pytestmark = pytest.mark.slow
@@ -90,7 +91,7 @@ def test_a_retry_that_hangs_does_not_hold_up_the_others(mesh):
     assert find_longest_s(mesh.run(20), other) < 15
 
 
-@pytest.mark.parametrize("healing", ["main", "spare"])
+@pytest.mark.parametrize("healing", ["main", *for_release("spare")])
 @pytest.mark.parametrize("reply", [LOCAL_PROBLEM, "450 4.1.2 Domain not found", "550 5.7.1 Sender not verified"])
 def test_mail_that_two_providers_at_different_nodes_have_refused_finds_the_one_that_heals(mesh, reply, healing):
     for node, host in (("a", "main"), ("b", "spare")):
@@ -105,7 +106,11 @@ def test_mail_that_two_providers_at_different_nodes_have_refused_finds_the_one_t
 
 @pytest.mark.parametrize(
     ("reply", "others_count", "warns"),
-    [(LOCAL_PROBLEM, 0, True), (LOCAL_PROBLEM, 1, False), ("450 Greylisted", 0, False), ("452 4.2.2 Full", 0, False)],
+    [
+        (LOCAL_PROBLEM, 0, True),
+        (LOCAL_PROBLEM, 1, False),
+        *for_release(("450 Greylisted", 0, False), ("452 4.2.2 Full", 0, False)),
+    ],
 )
 def test_health_warns_if_a_host_has_deferred_a_routes_only_message_for_five_minutes(mesh, reply, others_count, warns):
     build(mesh, replies=[HostReply(reply, recipient="bad@*")])

@@ -4,6 +4,7 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +54,7 @@ def test_a_code_gets_the_next_turn_at_any_node_and_backlogs_stay_where_they_are(
     assert not mesh.throttled("main")
 
 
-@pytest.mark.parametrize("nodes", ["a", NODES])
+@pytest.mark.parametrize("nodes", ["a", *for_release(NODES)])
 def test_only_codes_use_the_backup_for_the_rest_of_a_minute_and_one_node_tests_the_host(mesh, nodes):
     mesh.host("main", hidden_limits=["15/minute"], reply_delay_s=0.2)
     mesh.host("spare", backup=True)

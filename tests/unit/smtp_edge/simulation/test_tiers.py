@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtp_edge.simulation import HostReply
+from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
@@ -75,8 +76,7 @@ def test_the_dear_provider_takes_over_when_the_quota_at_another_relay_is_used_up
     "routes",
     [
         {"x": ("a", 100), "xy": ("a", 100), "xyz": ("a", 100)},
-        {"x": ("a", 100), "xy": ("b", 100), "xyz": ("c", 100)},
-        {"xy": ("a", 190), "yz": ("b", 110)},
+        *for_release({"x": ("a", 100), "xy": ("b", 100), "xyz": ("c", 100)}, {"xy": ("a", 190), "yz": ("b", 110)}),
     ],
     ids=["at one relay", "at different relays", "crossing"],
 )
@@ -92,7 +92,7 @@ def test_routes_that_share_exits_finish_together(mesh, routes):
     finish(mesh, 12)
 
 
-@pytest.mark.parametrize("layout", ["everywhere", "cheap at one relay", "each at another relay"])
+@pytest.mark.parametrize("layout", ["everywhere", *for_release("cheap at one relay", "each at another relay")])
 def test_a_cheap_provider_that_is_slow_but_takes_any_number_of_messages_keeps_its_mail(mesh, layout):
     mesh.host("cheap", reply_delay_s=4)
     mesh.host("dear", reply_delay_s=0.1, cost=10)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.long_form import for_release
 from tests.support.simulation.lasting_faults import Fault, Kind, Plan, draw_plan
+from tests.support.simulation.planted_seeds import JUDGE_FOUND_BY
 from tests.support.simulation.truth import check, describe
 
+PLANTED_SEEDS = sorted({seed for seed, _ in JUDGE_FOUND_BY.values()})
 SEEDS = {
     5: "a blocked takeover",
     73: "a host that is killed during a transaction",
@@ -24,7 +27,7 @@ SEEDS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS, ids=SEEDS.get)
+@pytest.mark.parametrize("seed", [*PLANTED_SEEDS, *for_release(*SEEDS)], ids=SEEDS.get)
 def test_the_findings_are_true(seed: int) -> None:
     verdict = check(draw_plan(seed))
     assert not verdict.broken, describe(verdict)

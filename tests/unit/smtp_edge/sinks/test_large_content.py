@@ -24,6 +24,7 @@ from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.new_body import CHUNK_BYTES
 from smtp_edge.sinks.testing import ask
 from tests.e2e.dkim_verifiers import opendkim
+from tests.long_form import for_release
 from tests.unit.smtp_edge.features.applications.dkim_keys import record_of, write
 
 HEADER = b"From: sue@example.org\r\nDate: Sat, 28 Feb 2026 12:00:00 +0000\r\n\r\n"
@@ -87,7 +88,7 @@ def with_attachment(text: str, file: bytes) -> bytes:
 
 
 @pytest.mark.peer("opendkim")
-@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize("in_file", [False, *for_release(True)])
 async def test_odd_bodies_verify_wherever_a_chunk_ends(signer: Signer, tmp_path: Path, in_file: bool) -> None:
     odd = (b" \t \r\ny\r\n", b" \r\n\r\n\r\n", b"\r\n \r\n\t\r\n", b"  \t y\r\n", b"\r\n.\r\n..\r\n", "é \r\n".encode())
     with opendkim(tmp_path, {"mesh._domainkey.example.org": signer.record}) as judge:

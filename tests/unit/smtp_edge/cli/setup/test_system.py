@@ -15,6 +15,7 @@ from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
 from smtp_edge.setup.new_node import provision, system_service
+from tests.long_form import for_release
 
 LOGIN = ("--smart-host", "smtp.example.net:587", "--smart-host-user", "relay")
 ABSENT = "192.0.2.99"
@@ -80,7 +81,7 @@ def test_init_does_not_warn_of_a_free_port(other_server: socket.socket) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can read more than the node's user")
-@pytest.mark.parametrize("file", ["node.toml", "cluster.toml", "smart-host.password"])
+@pytest.mark.parametrize("file", ["node.toml", *for_release("cluster.toml", "smart-host.password")])
 @pytest.mark.parametrize("options", [(), ("--json",)])
 def test_a_file_that_the_service_cannot_read_is_a_mistake(
     monkeypatch: pytest.MonkeyPatch, file: str, options: tuple[str, ...]

@@ -7,6 +7,7 @@ from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.feedback import inbox, journal, suppression
 from smtp_edge.features.feedback.report import Fit, Report
 from smtp_edge.simulation import HostReply, Mesh
+from tests.long_form import for_release
 from tests.support.parts.samples import ANN, BLOCKED, NO_USER
 
 APP = "app@example.org"
@@ -62,7 +63,9 @@ def test_a_blocked_provider_loses_only_that_domain_and_returns():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("hosts", "reply"), [(["first", "second"], BLOCKED), (["first"], "550 5.7.1 This is spam")])
+@pytest.mark.parametrize(
+    ("hosts", "reply"), [(["first", "second"], BLOCKED), *for_release((["first"], "550 5.7.1 This is spam"))]
+)
 def test_mail_stays_where_it_is_if_all_are_blocked_or_the_content_is_blamed(hosts, reply):
     with Mesh(seed=1, sample_s=0) as mesh:
         build(mesh)

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from smtp_edge.features.feedback.verdicts import Sign
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.support.parts.samples import WORDINGS
 from tests.unit.smtp_edge.features.feedback.deciders import DAY_S, HOUR_S, START_S, Deciders
 
@@ -88,7 +88,7 @@ class Month:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(50 if FULL else 3))
+@pytest.mark.parametrize("seed", [0, *for_release(*range(1, 50 if FULL else 3))])
 def test_a_month_spares_the_living_and_the_providers(seed):
     month = Month(seed, refusing_share=seed % 3 / 2)
     month.run()
