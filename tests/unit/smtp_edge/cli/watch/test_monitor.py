@@ -173,7 +173,7 @@ def test_a_caller_who_does_not_read_loses_events_and_no_count_of_them(served: Se
             if number % 64 == 0:
                 await asyncio.sleep(0)
 
-    call = stub.WatchEvents(pb.WatchEventsRequest(), timeout=30)
+    call = stub.WatchEvents(pb.WatchEventsRequest(), timeout=LIMIT_S)
     call.initial_metadata()
     served.run(storm())
     close(served)
