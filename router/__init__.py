@@ -15,7 +15,8 @@ this order:
     terms               what the operator has set for an exit, such as its cost, share and tags
     engine              `RoutingEngine`, the only entry
     choice              the choice of a next hop for one message
-    links               this node's links to its next hops: their states, measurements and slots
+    links               this node's links to its next hops: their measurements and slots
+    health              the detectors, which find the hops that take no mail
     planning            the cluster as a networkx graph, and the paths and flows in it
     policy, patterns    the routes, which sort recipients into classes and restrict their exits
     class_ids           the ids of those classes, and their names for people

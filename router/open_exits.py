@@ -18,13 +18,13 @@ from router.choice import ways
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.decision import Hop, HopState
-from router.explain.evidence import Evidence, Proof, Scope
+from router.health.evidence import Evidence, Proof, Scope
+from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Run
+from router.health.suspensions import WAKE_AFTER_S, Suspensions
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.priority import Priority
 from router.reading import ABOUT_THE_EXIT
-from router.refusals.runs import NOT_ABOUT_EVERYBODY, ExitRecord, Run
-from router.refusals.suspensions import WAKE_AFTER_S, Suspensions
 
 
 class Access(enum.Enum):

@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass
 
 from router.decision import CandidateVerdict
-from router.refusals.runs import Run
+from router.health.streaks import Run
 from router.value import value
 from router.waiting import Obstacle
 

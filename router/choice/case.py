@@ -48,6 +48,8 @@ class Case:
     """False if the message has made all the transfers between nodes that it may."""
     is_sent_to_backup: bool = False
     """True if the previous node has found no regular exit for the message, and has sent it here for a backup."""
+    is_exit_at_fault: bool = False
+    """True if the exit that has refused the message refuses other mail too, so that the message may go elsewhere."""
     tested: tuple[Hop, ...] = ()
     """The hosts with poor scores that the message takes first in their tiers, to show whether they have recovered."""
 

@@ -9,8 +9,8 @@ from router.choice.bars import Chooser
 from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.decision import MX, CandidateVerdict, Hop
+from router.health.streaks import Run
 from router.links.measured_link import MeasuredLink
-from router.refusals.runs import Run
 from router.waiting import NoHop, Obstacle, WaitReason
 
 DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_PATH, WaitReason.TOO_MANY_HOPS)

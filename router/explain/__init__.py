@@ -4,7 +4,7 @@ reports        the values that are shown
 explanations   the answers to operators' questions
 candidates     the measurements of each link in a decision
 conditions     whether a next hop takes mail, and if not, why
-evidence       what an earlier failure still says about a smart host
+causes         why a delivery waits
 verdicts       why each link was or was not chosen
 whatif         the forecast of one class after failures
 outlook        the forecast of all classes within rates and quotas

@@ -16,8 +16,8 @@ from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
 from router.explain.conditions import Condition
 from router.explain.reports import Candidate
 from router.explain.verdicts import DecidedCase, judge, leads_to
+from router.health.suspensions import Suspensions
 from router.links.measured_link import MeasuredLink
-from router.refusals.suspensions import Suspensions
 from router.sites.sites import Sites
 
 VERDICT_ORDER: Mapping[CandidateVerdict, int] = {

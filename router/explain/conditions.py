@@ -2,7 +2,7 @@
 
 `router.choice.gate` answers for one message at one moment. The state here, which the routing table, the graph, the
 metrics and the findings show, is steadier: a hop keeps it while a message tests it, or takes it as the last exit.
-A failure is shown only while `router.explain.evidence` says that it holds.
+A failure is shown only while `router.health.evidence` says that it holds.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from router.choice.class_views import ClassViews
 from router.decision import MX, HopState
-from router.explain.evidence import Evidence, Proof, Scope, Standing, Trouble
+from router.health.evidence import Evidence, Proof, Scope, Standing, Trouble
+from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Refusal, Run, is_firm
+from router.health.suspensions import Suspensions, group_class
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_THE_EXIT, About
-from router.refusals.runs import NOT_ABOUT_EVERYBODY, ExitRecord, Refusal, Run, is_firm
-from router.refusals.suspensions import Suspensions, group_class
 
 DEFERRALS_SHOWN_S = 7200.0
 """Deferrals no longer count this long after the last one, because no mail is being retried at the host then."""

@@ -7,6 +7,7 @@
     scope      finds whether a learned rate is for the whole account or for each node's address
     limiter    combines these for one next hop
 
+    limit_reports  what other members report about the limits that they share
     presence       how much of a limit may be used while members are absent
     direct_users   which members connect to an account, if its limits are too small for all
     sole_user      which one of them sends for all, while a small rate holds mail back

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from gossip.linkstate import AttemptCounts, HangReport, LinkState, LinkStatus, fit_text
 from router.decision import Hop, HopKind, HopState
-from router.links.breaker import FAILED
+from router.health.breaker import FAILED
 from router.links.fault_words import describe_fault, describe_pace
 from router.links.measured_link import MeasuredLink
 from router.policy import RouteRule, RouteTable

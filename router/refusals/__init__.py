@@ -1,10 +1,8 @@
 """Decides what follows when an exit refuses a message. Nothing in this package does I/O.
 
 table         what happens to the refused message
-runs          what an exit's other refusals and acceptances show, and when they suspend it
-doubt         how often the messages of such a run are repeated
-blocks        exits that accept the mail of a domain, and cannot deliver it
-suspensions   the suspended exits of a node, their tests, and the gossip about them
+objections    which exits have declined a message, and for how long it avoids them
+unexplained   how much mail that may be spam moves to other providers
 
-`docs/refusals.md` describes the behaviour for operators.
+`router.health.suspensions` decides what follows for the exit. `docs/refusals.md` describes the behaviour for operators.
 """

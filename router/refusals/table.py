@@ -58,7 +58,7 @@ class Evidence:
     age_s: float = 0.0
     """The time since the host first refused this message."""
     is_one_of_many: bool = False
-    """True if the reply is in unknown words, and the host may be giving it to good mail (`router.refusals.crowd`)."""
+    """True if the reply is in unknown words, and the host may be giving it to good mail (`router.health.crowd`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ from itertools import islice
 
 from gossip.linkstate import LinkState, LinkStatus
 from router.decision import ACCEPTED, AttemptOutcome, Hop, OutcomeKind
+from router.health.deferred_senders import DeferredSenders
 from router.settings import RouterSettings
-from router.sites.deferred_senders import DeferredSenders
 from router.sites.naming import SitePolicy
 from router.sites.port import Port
 from router.sites.site import Site

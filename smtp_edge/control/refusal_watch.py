@@ -14,10 +14,10 @@ import structlog
 
 from router.decision import Hop, HopState
 from router.explain.conditions import Conditions
-from router.explain.evidence import Evidence, Proof, Scope, Standing
+from router.health.deferred_senders import DeferredSender, DeferredSenders
+from router.health.evidence import Evidence, Proof, Scope, Standing
+from router.health.streaks import Run
 from router.reading import About
-from router.refusals.runs import Run
-from router.sites.deferred_senders import DeferredSender, DeferredSenders
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import tidy_line

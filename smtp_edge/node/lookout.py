@@ -11,8 +11,8 @@ from gossip.linkstate import NodeId, NodeInfo, Snapshot
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from router.class_ids import MX_VIA, split_class_id
 from router.decision import PEER, Hop, HopKind, HopState
-from router.explain.evidence import Episode, Standing
-from router.refusals.suspensions import DIRECT_CLASSES
+from router.health.evidence import Episode, Standing
+from router.health.suspensions import DIRECT_CLASSES
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.judge import EFFECT_OF, HUNG_S

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from router.decision import ACCEPTED, Hop, HopKind
-from router.links.deferrals import is_own_deferral
+from router.health.deferrals import is_own_deferral
+from router.health.suspensions import group_class
 from router.reading import About
-from router.refusals.suspensions import group_class
 from smtp_edge.control.facts import Unserved
 from smtp_edge.core.dispatch.waiting_delivery import Attempt
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from router.addresses import canonical_address, list_domains
+from router.health.streaks import Refusal
+from router.health.suspensions import Addressing
 from router.reading import Reading, Stage
-from router.refusals.runs import Refusal
-from router.refusals.suspensions import Addressing
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.envelope import Recipient
 

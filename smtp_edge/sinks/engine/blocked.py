@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from router.refusals.runs import TRIAL_FIRST_S
+from router.health.streaks import TRIAL_FIRST_S
 from router.waiting import NoHop, WaitReason
 from smtp_edge.sinks.api import Unreachable
 

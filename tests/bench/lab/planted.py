@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 
 from gossip import durable_file
-from router.links.deferrals import Deferrals
+from router.health.deferrals import Deferrals
 from smtp_edge.admin.responses import drain_progress
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage import spool

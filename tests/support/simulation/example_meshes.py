@@ -33,9 +33,9 @@ from router.decision import (
 )
 from router.engine import RoutingEngine
 from router.explain.reports import RouteRow
+from router.health.streaks import Refusal
 from router.policy import RouteRule, RouteTable
 from router.reading import About, Reading, Stage
-from router.refusals.runs import Refusal
 from router.settings import RouterSettings
 
 CLASS = "default"

@@ -1,8 +1,8 @@
 """When a second refusal in unknown words is believed."""
 
+from router.health.doubt import Repeat
+from router.health.streaks import ExitRecord, Refusal
 from router.reading import About, Reading, Stage
-from router.refusals.doubt import Repeat
-from router.refusals.runs import ExitRecord, Refusal
 from router.refusals.table import Step, decide
 
 UNKNOWN = Reading(About.UNKNOWN, Stage.DOT, permanent=True)

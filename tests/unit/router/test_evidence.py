@@ -5,7 +5,7 @@ import math
 import pytest
 
 from router.decision import Hop, HopState
-from router.explain.evidence import Evidence, Proof, Scope, Standing, Trouble, Word
+from router.health.evidence import Evidence, Proof, Scope, Standing, Trouble, Word
 
 PROOF = Proof(Hop.parse("host:main"), Scope.MAIL)
 SILENCE = "." * 31

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery, Unanswered
+from router.health.reliability import Failure
 from router.links.adjacency import Adjacency
 from router.links.advertisement import compute_levels, describe_link
 from router.links.measured_link import MeasuredLink, build_link
-from router.links.reliability import Failure
 from router.policy import RouteRule, RouteTable
 from router.reading import Step
 from router.settings import RouterSettings

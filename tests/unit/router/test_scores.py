@@ -3,7 +3,7 @@
 import pytest
 
 from router.decision import OutcomeKind, RouteQuery, Unanswered
-from router.links.reliability import Failure, Reliability
+from router.health.reliability import Failure, Reliability
 from router.reading import About, Reading, Stage, Step
 from router.settings import BACKUP_COST
 from router.waiting import NoHop

@@ -1293,7 +1293,7 @@ class HostEvidencePayload(_message.Message):
     WORKED_AT_MS_FIELD_NUMBER: _builtins.int
     IS_OUTDATED_FIELD_NUMBER: _builtins.int
     key: _builtins.int
-    """a hash of the host and the kind, as router/explain/evidence.py defines it"""
+    """a hash of the host and the kind, as router/health/evidence.py defines it"""
     failed_at_ms: _builtins.int
     """since 1970; 0: none"""
     worked_at_ms: _builtins.int

@@ -1,11 +1,11 @@
-"""Spares a smart host the repeat of a doubted refusal if other messages answer for it (`router.refusals.doubt`)."""
+"""Spares a smart host the repeat of a doubted refusal if other messages answer for it (`router.health.doubt`)."""
 
 from __future__ import annotations
 
 from typing import assert_never
 
 from router.decision import Hop
-from router.refusals.doubt import Repeat
+from router.health.doubt import Repeat
 from router.waiting import WaitReason
 from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.core.dispatch.context import Context

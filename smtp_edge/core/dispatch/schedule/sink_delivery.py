@@ -46,7 +46,7 @@ OUTAGES = ("4.3.1", "4.3.2", "4.4.1")
 LOCAL_ERROR = Reading(About.HOST, Stage.DOT)
 """The reading of a failure that may be the sink's or the message's.
 
-`router.refusals.suspensions` then prefers other exits, and tests this one only with mail that has not failed there. If
+`router.health.suspensions` then prefers other exits, and tests this one only with mail that has not failed there. If
 there is no other exit, each message gets its attempt.
 """
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from router.refusals import suspensions
+from router.health import suspensions
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
 

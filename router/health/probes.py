@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 
 from router.decision import MX, UP, Hop, HopState
-from router.links.breaker import ON_TRIAL
+from router.health.breaker import ON_TRIAL
 from router.links.measured_link import MeasuredLink
 from router.settings import SCAN_PER_LINK_S, RouterSettings
 

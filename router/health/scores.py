@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from gossip.linkstate import AttemptCounts, NodeRecord
 from router.decision import Hop, HopKind
+from router.health.reliability import NO_ATTEMPTS, Tally
 from router.limits.presence import name_machine
 from router.links.measured_link import MeasuredLink
-from router.links.reliability import NO_ATTEMPTS, Tally
 from router.settings import SCAN_PER_LINK_S
 
 OWN_MACHINE = ""

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from router.decision import Hop
+from router.health.streaks import name_sender
 from router.pause import Pause
 from router.reading import About, Reading
-from router.refusals.runs import name_sender
 
 DEFERRED_MIN = 5
 """A sender is paced from this many deferred messages on. With fewer, a few bad letters would delay its other mail."""

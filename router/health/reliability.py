@@ -8,7 +8,7 @@ twice. A failure at a smart host counts only as far as the mail does not explain
     the mail of one domain, while the host takes other domains   once, when that domain works again or another fails
     several messages in a row, as in an outage                   as that many failures, but as one harm
 
-`router.links.scores` adds the counts of other nodes.
+`router.health.scores` adds the counts of other nodes.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class Reliability:
         return domain != self._accepted_domain or now - self._mixed_at < HALF_LIFE_S
 
     def _count_harm(self, failure: Failure, now: float) -> int:
-        """Return 1 if a failure is a new harm, and otherwise 0. A lasting hang is left to `router.links.hangs`."""
+        """Return 1 if a failure is a new harm, and otherwise 0. A lasting hang is left to `router.health.hangs`."""
         if failure is Failure.HARMLESS:
             return 0
         if self._harmed_at is None:

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from gossip.linkstate import HangReport, LinkState, LinkStatus, NodeId, NodeRecord, TakenConnections
 from router.decision import Hop
+from router.health.hangs import UNANSWERED_MIN
 from router.limits.presence import name_machine
-from router.links.hangs import UNANSWERED_MIN
 from router.links.measured_link import MeasuredLink
 
 REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})

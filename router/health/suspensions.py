@@ -1,6 +1,6 @@
 """Keeps track of the exits that are suspended because they refuse mail, and shares that with other nodes.
 
-`router.refusals.runs` says when an exit is suspended. A suspension for everybody then goes through these phases, until
+`router.health.streaks` says when an exit is suspended. A suspension for everybody then goes through these phases, until
 the exit accepts a message:
 
     excluded     the exit is left out of the routes of the class, and the class out of the link's advertisement
@@ -22,12 +22,12 @@ from typing import NamedTuple
 from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState, NodeRecord
 from router.class_ids import DIRECT_PREFIX
 from router.decision import NO_CHANGES, Closure, Hop, HopKind, RefusalChange, RoutingChanges
+from router.health.blocks import Block, Blocks
+from router.health.doubt import Repeat
+from router.health.hearsay import Hearsay
+from router.health.streaks import TRIAL_FIRST_S, TRIAL_MAX_S, ExitRecord, Refusal, Run
 from router.patterns import NULL_SENDER
 from router.reading import About, Reading, Stage
-from router.refusals.blocks import Block, Blocks
-from router.refusals.doubt import Repeat
-from router.refusals.hearsay import Hearsay
-from router.refusals.runs import TRIAL_FIRST_S, TRIAL_MAX_S, ExitRecord, Refusal, Run
 from router.refusals.table import Evidence
 from router.refusals.unexplained import Allowances
 

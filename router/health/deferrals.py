@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from router.decision import AttemptOutcome, HopKind, OutcomeKind
+from router.health.streaks import RUN_MAX, RUN_MIN
+from router.health.suspensions import WAKE_AFTER_S
 from router.reading import About, Reading, Stage
-from router.refusals.runs import RUN_MAX, RUN_MIN
-from router.refusals.suspensions import WAKE_AFTER_S
 
 FAILED_MESSAGES_MAX = 1000
 """Most messages whose first failure at a smart host is remembered. The oldest are forgotten first."""
@@ -19,7 +19,7 @@ FAILED_MESSAGES_MAX = 1000
 def is_deferral(outcome: AttemptOutcome) -> bool:
     """Return True for a 4yz reply to a message, or if a smart host has broken off after it got all of the message.
 
-    An API's status 500 is of the second kind. A host that stays silent is judged by `router.links.hangs` instead.
+    An API's status 500 is of the second kind. A host that stays silent is judged by `router.health.hangs` instead.
     """
     if outcome.kind is OutcomeKind.IN_DOUBT:
         return outcome.hop.kind is HopKind.SMART_HOST and not outcome.was_unanswered

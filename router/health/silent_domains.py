@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass, field
 
 from router.addresses import canonical_domain
-from router.links.hangs import GAP_MAX_S, GAP_SHARE
+from router.health.hangs import GAP_MAX_S, GAP_SHARE
 
 KEPT_S = 120.0
 """A domain is forgotten when none of its mail has gone unanswered for this long."""

@@ -29,10 +29,10 @@ from typing import TypeVar
 
 from router.addresses import fold_sender
 from router.decision import Hop
+from router.health.crowd import Crowd
+from router.health.doubt import Doubt, Repeat
 from router.pause import Pause
 from router.reading import ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage
-from router.refusals.crowd import Crowd
-from router.refusals.doubt import Doubt, Repeat
 from router.refusals.table import MAY_MEAN_DOMAIN, Evidence
 
 EXPLAINED_MIN = 2

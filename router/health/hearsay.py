@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterable
 
 from router.decision import Closure, RouteQuery
-from router.refusals.runs import name_sender
+from router.health.streaks import name_sender
 
 KEPT_S = 10.0
 """How long a report counts. With a higher value, fewer messages make a round trip, and an exit is used again later."""

@@ -2,7 +2,7 @@
 
 A link that is silent for too long is *stalled*, and is probed. If one slow reply cannot explain the silence, the link
 is suspect until the probe succeeds. It stays stalled even then, and gets hardly any more mail, until a reply arrives
-or `router.links.hangs` has a verdict.
+or `router.health.hangs` has a verdict.
 """
 
 from __future__ import annotations

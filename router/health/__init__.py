@@ -1,0 +1,18 @@
+"""The detectors, which find out that a next hop takes no mail or only some, and say when it is tested again.
+
+They are separate because their tests differ in price and in what they prove:
+
+    detector           finds that                                   is tested by    and ended by
+    breaker, probes    sessions fail                                a probe         several successes
+    stall              no reply arrives for a moment                a probe         any reply
+    hangs              mail stays unanswered                        a message       a timely reply
+    silent_domains     the mail for a domain stays unanswered       a message       any reply
+    deferrals          all mail is deferred                         its retries     an acceptance
+    suspensions        a route, a sender or a domain is refused     new mail        an acceptance
+    deferred_senders   MX hosts defer most mail of a sender         a message       acceptances
+    blocks             mail is accepted, and bounces later          a message       the lack of such reports
+    scores             a host doubles or hangs a part of its mail   some mail       less harm
+
+`suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `crowd` pace. `scores` pools the `reliability`
+that each node measures. Other nodes' findings arrive as `exit_reports` and as `hearsay`.
+"""
