@@ -19,7 +19,7 @@ from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.decision import Hop, HopState
 from router.health.evidence import Evidence, Proof, Scope
-from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Run
+from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Streak
 from router.health.suspensions import WAKE_AFTER_S, Suspensions
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
@@ -40,7 +40,7 @@ class Access(enum.Enum):
 class Opening(NamedTuple):
     hop: Hop
     access: Access
-    disproved: Run | None = None
+    disproved: Streak | None = None
 
 
 @dataclass(slots=True)
@@ -92,14 +92,14 @@ class OpenExits:
 
     def _is_open(self, link: MeasuredLink, view: ClassView, now: float) -> bool:
         """Return False if a usable link hangs, lacks quota, or has failed for long enough to leave mail waiting."""
-        lacks_quota = link.is_out_of_quota and view.destination.priority is not Priority.HIGH
+        lacks_quota = link.is_quota_spent and view.destination.priority is not Priority.HIGH
         defers = link.deferrals is not None and link.deferrals.is_outage(now)
         record = self.suspensions.get_record(link.hop, view.destination.class_id)
         refuses = record is not None and _has_left_mail(record.all, now)
         return not any((link.hangs.is_ejected, lacks_quota, defers, refuses))
 
     def _list_disproofs(self, link: MeasuredLink, class_id: str) -> Iterator[Opening]:
-        """Yield an opening for the deferrals of a host, and for each of its runs of refusals, that are disproved."""
+        """Yield an opening for the deferrals of a host, and for each of its streaks of refusals, that are disproved."""
         hop = link.hop
         is_over = self.evidence.is_over
         works_elsewhere = is_over(Proof(hop, Scope.MAIL), HopState.REFUSING)
@@ -113,25 +113,25 @@ class OpenExits:
         is_disproved = takes_such_mail or (takes_other_mail and _concerns_all_routes(record.all))
         if is_disproved and not _is_of_domain(record, link):
             yield Opening(hop, Access.DISPROOF, record.all)
-        for name, run in record.list_sender_runs():
-            if run.cause is not None and is_over(Proof(hop, Scope.SENDER, class_id, name), HopState.REFUSING):
-                yield Opening(hop, Access.DISPROOF, run)
+        for name, streak in record.list_sender_streaks():
+            if streak.cause is not None and is_over(Proof(hop, Scope.SENDER, class_id, name), HopState.REFUSING):
+                yield Opening(hop, Access.DISPROOF, streak)
 
 
-def _has_left_mail(run: Run, now: float) -> bool:
-    """Return True if a run of refusals may be the host's fault, and some mail will not be retried soon by itself."""
-    may_blame_host = any(refusal.reading.about not in NOT_ABOUT_EVERYBODY for refusal in run.refused.values())
-    is_outage = may_blame_host or run.is_long or run.cause is not None
-    return run.kept_mail or (is_outage and now - run.since >= WAKE_AFTER_S)
+def _has_left_mail(streak: Streak, now: float) -> bool:
+    """Return True if a streak of refusals may be the host's fault, and some mail will not be retried soon by itself."""
+    may_blame_host = any(refusal.reading.about not in NOT_ABOUT_EVERYBODY for refusal in streak.refused.values())
+    is_outage = may_blame_host or streak.is_long or streak.cause is not None
+    return streak.kept_mail or (is_outage and now - streak.since >= WAKE_AFTER_S)
 
 
 def _is_of_domain(record: ExitRecord, link: MeasuredLink) -> bool:
     """Return True if a host refuses only one domain, and has already done so while it accepted other mail."""
-    run = record.domains.get(record.all.only_domain)
-    return run is not None and run.since < link.accepted_at < run.seen_at
+    streak = record.domains.get(record.all.only_domain)
+    return streak is not None and streak.since < link.accepted_at < streak.seen_at
 
 
-def _concerns_all_routes(run: Run) -> bool:
-    refusals = filter(None, (run.cause, *run.refused.values()))
+def _concerns_all_routes(streak: Streak) -> bool:
+    refusals = filter(None, (streak.cause, *streak.refused.values()))
     blames_exit = any(refusal.reading.about in ABOUT_THE_EXIT for refusal in refusals)
-    return blames_exit and not run.is_of_route
+    return blames_exit and not streak.is_of_route

@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass
 
 from router.decision import CandidateVerdict
-from router.health.streaks import Run
+from router.health.streaks import Streak
 from router.value import value
 from router.waiting import Obstacle
 
@@ -59,8 +59,8 @@ class Bar:
     """The monotonic time of the hop's next test, which operators are shown; None if that depends on an event."""
     is_firm: bool = False
     """True if the bar holds for the last exit of a message, although its reason usually does not."""
-    run: Run | None = None
-    """The run of refusals for which the exit is suspended, if that is the reason."""
+    streak: Streak | None = None
+    """The streak of refusals for which the exit is suspended, if that is the reason."""
 
     def __str__(self) -> str:
         return self.reason.words.format(self.detail)

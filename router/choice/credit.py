@@ -39,7 +39,7 @@ BUSY_S = 5.0
 """A peer that needs longer than this for its waiting mail has a backlog of its own."""
 
 
-class Allowance(NamedTuple):
+class Grant(NamedTuple):
     """How many messages a peer may send, and if that is none, after how many seconds it may send one."""
 
     messages: int
@@ -166,7 +166,7 @@ class Credits:
         if granted.count is None:
             allowance = self._estimate_allowance(hop, class_id, granted.backlog, credit.accepted.read(now), now)
         else:
-            allowance = Allowance(granted.count, granted.pause_s)
+            allowance = Grant(granted.count, granted.pause_s)
         credit.count = allowance.messages
         credit.wait_s = granted.wait_s
         credit.granted_at = now
@@ -175,7 +175,7 @@ class Credits:
             credit.resumes_at = now + min(allowance.pause_s, PAUSE_MAX_S)
             heapq.heappush(self._pause_ends, credit.resumes_at)
 
-    def _estimate_allowance(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Allowance:
+    def _estimate_allowance(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Grant:
         """Estimate how many more messages a peer of release 0.1.0 can take, which reports only its backlog.
 
         The peer may hold two messages, plus as many as it can pass on soon. `accepted_mps`, the rate at which it has
@@ -208,8 +208,8 @@ def _keeps_up(own_mps: float, peer_mps: float) -> bool:
     return own_mps > 0 and 2 * (own_mps + 1 / RATE_TAU_S) > peer_mps
 
 
-def _round_down(free: float, mps: float) -> Allowance:
+def _round_down(free: float, mps: float) -> Grant:
     """Return `free` in whole messages. If that is none, add the time in which it reaches one at the rate `mps`."""
     if free >= 1:
-        return Allowance(int(free), pause_s=0.0)
-    return Allowance(0, pause_s=min(PAUSE_MAX_S, (1 - free) / mps))
+        return Grant(int(free), pause_s=0.0)
+    return Grant(0, pause_s=min(PAUSE_MAX_S, (1 - free) / mps))

@@ -57,8 +57,8 @@ def _explain_wait(case: Case, bars: Mapping[MeasuredLink, Bar]) -> NoHop:
 
 def _describe(case: Case, link: MeasuredLink, bar: Bar) -> NoHop:
     """Return the reason for waiting of a message that `bar` keeps from a hop: a suspension, a limit or another."""
-    if bar.run is not None:
-        return obstacles.wait_for_suspensions({link.hop: bar.run})
+    if bar.streak is not None:
+        return obstacles.wait_for_suspensions({link.hop: bar.streak})
     if link.limiter is not None and bar.reason in (*gate.OF_QUOTAS, gate.OVER_RATE):
         is_brief = link.limiter.is_worth_waiting(case.query.demand, case.now)
         return NoHop(Obstacle.OVER_RATE if is_brief else Obstacle.OVER_QUOTA, link.hop.id)

@@ -9,7 +9,7 @@ from router.choice.bars import Chooser
 from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.decision import MX, CandidateVerdict, Hop
-from router.health.streaks import Run
+from router.health.streaks import Streak
 from router.links.measured_link import MeasuredLink
 from router.waiting import NoHop, Obstacle, WaitReason
 
@@ -133,23 +133,23 @@ def blame_suspensions(case: Case, answer: NoHop) -> NoHop:
     """
     if answer.reason not in DEAD_ENDS or not case.is_free:
         return answer
-    runs = list_suspensions(case)
-    if runs:
-        return wait_for_suspensions(runs)
+    streaks = list_suspensions(case)
+    if streaks:
+        return wait_for_suspensions(streaks)
     if case.query.declined_by and not any(way.is_open(gate.PASSING) for way in ways.list_ways(case)):
         return NoHop(Obstacle.DECLINED, case.query.declined_by[0].id)
     return answer
 
 
-def list_suspensions(case: Case) -> dict[Hop, Run]:
+def list_suspensions(case: Case) -> dict[Hop, Streak]:
     """Return the exits that are suspended for the sender of a message, and then those suspended for everybody."""
     bars = [(hop, bar) for hop, of_hop in case.bars.items() for bar in of_hop]
-    return {hop: bar.run for hop, bar in (*bars, *case.view.bars.items()) if bar.run is not None}
+    return {hop: bar.streak for hop, bar in (*bars, *case.view.bars.items()) if bar.streak is not None}
 
 
-def wait_for_suspensions(runs: Mapping[Hop, Run]) -> NoHop:
+def wait_for_suspensions(streaks: Mapping[Hop, Streak]) -> NoHop:
     """Let a message wait for suspended exits, and remember that it has to be woken when one of them returns."""
-    for run in runs.values():
-        run.kept_mail = True
-    hop, first_run = next(iter(runs.items()))
-    return NoHop(Obstacle.SUSPENDED, hop=hop.id, detail=str(first_run.cause))
+    for streak in streaks.values():
+        streak.kept_mail = True
+    hop, first_streak = next(iter(streaks.items()))
+    return NoHop(Obstacle.SUSPENDED, hop=hop.id, detail=str(first_streak.cause))

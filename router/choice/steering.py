@@ -101,6 +101,6 @@ class Steering:
             return False
         if link.hangs.is_ejected:
             return link.hangs.pause.is_over(case.now)
-        if (run := self.suspensions.find(link.hop, query.class_id, query.sender)) is not None:
-            return run.pause.is_over(case.now)
+        if (streak := self.suspensions.find(link.hop, query.class_id, query.sender)) is not None:
+            return streak.pause.is_over(case.now)
         return self._passed_counts.get(link.hop, 0) >= (URGENT_PASSED_COUNT if query.urgent else PASSED_COUNT)

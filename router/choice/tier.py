@@ -106,7 +106,7 @@ class Tier:
 
     def works(self) -> bool:
         """Return True if an exit of the tier takes ordinary mail, here or at a node that this one reaches."""
-        return any(link.usable and not link.is_out_of_quota for link in self.exits) or bool(self.list_paths(()))
+        return any(link.usable and not link.is_quota_spent for link in self.exits) or bool(self.list_paths(()))
 
     def estimate_latency_s(self) -> float:
         """Return the latency that the quickest usable exit has without a queue; 0 if that is not known.

@@ -85,7 +85,7 @@ class Candidates:
     def _select_open(self, exits: Iterable[MeasuredLink]) -> list[MeasuredLink]:
         """Return the exits that take ordinary mail: they are usable, have quota, do not hang and are not suspended."""
         class_id = self.decided.case.query.class_id
-        usable = [link for link in exits if link.usable and not link.is_out_of_quota]
+        usable = [link for link in exits if link.usable and not link.is_quota_spent]
         usable = [link for link in usable if not self.decided.case.is_barred(link.hop, YIELDS, *OF_HANGS)]
         return [link for link in usable if not self.suspensions.refuses(link.hop, class_id)]
 
@@ -99,13 +99,13 @@ class Candidates:
         now = case.now
         class_id = case.query.class_id
         allowed_count = self.chooser.count_allowed(link, case.query, view, now)
-        finding = judge(self.decided, link, allowed_count)
+        judgement = judge(self.decided, link, allowed_count)
         is_of_use = link.hop in self.decided.paths or link in view.exits
         relay = None if link.is_exit else self.relays.get(link.hop.name)
         return Candidate(
             hop=link.hop,
             label=link.label,
-            verdict=finding.verdict,
+            verdict=judgement.verdict,
             room=max(0, int(min(allowed_count, link.free_slots(now)))) if is_of_use else 0,
             backlog_here=self.backlogs.here(class_id),
             backlog_there=0 if link.is_exit else self.backlogs.there(link.hop.name, class_id).backlog_count,
@@ -124,7 +124,7 @@ class Candidates:
             state=link.breaker.state,
             share=share,
             cost=link.terms.cost,
-            reason=finding.reason,
+            reason=judgement.reason,
             usable=link.in_service,
             flow_share=self._compute_flow_share(link),
             tags=relay.info.tags if relay is not None else link.terms.tags,

@@ -131,8 +131,8 @@ class Causes:
     def _describe_own(self, link: MeasuredLink, question: Question, now: float) -> str:
         if fault := describe_fault(link):
             return fault
-        if run := self.suspensions.find(link.hop, question.class_id):
-            return f"refuses mail: {run.cause}"
+        if streak := self.suspensions.find(link.hop, question.class_id):
+            return f"refuses mail: {streak.cause}"
         if refusal := self.suspensions.find_account_refusal(link.hop, question.class_id):
             return f"refuses mail: {refusal}"
         if link.silent_domains.find(",".join(question.domains)):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from router.choice.class_views import ClassViews
 from router.decision import MX, HopState
 from router.health.evidence import Evidence, Proof, Scope, Standing, Trouble
-from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Refusal, Run, is_firm
+from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Refusal, Streak, is_firm
 from router.health.suspensions import Suspensions, group_class
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_THE_EXIT, About
@@ -35,14 +35,14 @@ class Condition(NamedTuple):
     state: HopState
     reason: str = ""
     """Why the hop takes no mail. If it does take mail, this is its last reply to mail that it has deferred, if any."""
-    suspension: Run | None = None
-    """The run of refusals for which the hop is suspended, if that is the cause."""
+    suspension: Streak | None = None
+    """The streak of refusals for which the hop is suspended, if that is the cause."""
     is_own: bool = False
     """True if other nodes can use the hop, so that the fault is one of this node's link or login."""
 
 
 @dataclass(frozen=True, slots=True)
-class Conditions:
+class HopConditions:
     """Works out the conditions of one node's next hops."""
 
     views: ClassViews
@@ -60,9 +60,11 @@ class Conditions:
             return condition
         if link.hop in self.views.set_aside:
             return Condition(HopState.SET_ASIDE, SET_ASIDE_REASON)
-        for name, run in self._list_suspensions(link, now, class_id):
+        for name, streak in self._list_suspensions(link, now, class_id):
             proof = Proof(link.hop, Scope.CLASS, group_class(name))
-            condition = self._weigh(Condition(HopState.REFUSING, str(run.cause), run), proof, run.seen_at, condition)
+            condition = self._weigh(
+                Condition(HopState.REFUSING, str(streak.cause), streak), proof, streak.seen_at, condition
+            )
             if condition.suspension is not None:
                 return condition
         if condition.state is not HopState.REFUSING and link.limiter is not None and link.limiter.is_out_of_quota:
@@ -71,7 +73,7 @@ class Conditions:
 
     def judge_alone(self, link: MeasuredLink, now: float, class_id: str = "") -> Condition:
         """Judge as the router does, for which a failure holds until this node's own mail succeeds."""
-        return Conditions(self.views, self.suspensions).judge(link, now, class_id)
+        return HopConditions(self.views, self.suspensions).judge(link, now, class_id)
 
     def judge_link(self, link: MeasuredLink, now: float) -> Condition:
         """Return a hop's state for operators, judging only by its link: drained, down, deferring mail or hanging.
@@ -117,16 +119,16 @@ class Conditions:
             return Condition(HopState.UNKNOWN, f"no mail has tested it since it failed: {fault.reason}")
         return otherwise
 
-    def _list_suspensions(self, link: MeasuredLink, now: float, class_id: str) -> Iterator[tuple[str, Run]]:
-        """Yield each class for which an exit is suspended, with the series of refusals (`Run`) that is the cause.
+    def _list_suspensions(self, link: MeasuredLink, now: float, class_id: str) -> Iterator[tuple[str, Streak]]:
+        """Yield each class for which an exit is suspended, with the series of refusals (`Streak`) that is the cause.
 
         With a `class_id`, only that class is checked. Without one, all are, and outdated suspensions are skipped.
         """
         class_ids = (link.hop.id,) if link.hop.kind is MX else self.suspensions.class_ids  # a domain is its own class
         for name in (class_id,) if class_id else class_ids:
-            run = self.suspensions.find(link.hop, name)
-            if run is not None and (class_id or not is_outdated(run, link, now)):
-                yield name, run
+            streak = self.suspensions.find(link.hop, name)
+            if streak is not None and (class_id or not is_outdated(streak, link, now)):
+                yield name, streak
 
 
 def _list_link_troubles(link: MeasuredLink, now: float) -> Iterator[Trouble]:
@@ -177,27 +179,27 @@ def _describe_hang(link: MeasuredLink, now: float) -> Trouble:
 
 
 def _list_refusals(link: MeasuredLink, class_id: str, record: ExitRecord, now: float) -> Iterator[Trouble]:
-    """Yield a fault for each series of refusals (run) of a class at a host: of all mail, a sender or a domain.
+    """Yield a fault for each series of refusals (streak) of a class at a host: of all mail, a sender or a domain.
 
     Only the first kind can be an outage: if the host is suspended, or if even one refusal clearly blames the host.
     """
-    run = record.all
-    if refusal := run.cause or next(reversed(run.refused.values()), None):
+    streak = record.all
+    if refusal := streak.cause or next(reversed(streak.refused.values()), None):
         blames_exit = refusal.reading.about in ABOUT_THE_EXIT
-        is_clear = blames_exit and is_firm(refusal.reading) and link.accepted_at < run.seen_at
-        is_suspended = run.cause is not None and not is_outdated(run, link, now)
-        if refusal.reading.about not in NOT_ABOUT_EVERYBODY or run.cause or run.is_long:
-            trouble = _describe_run(Proof(link.hop, Scope.CLASS, class_id), run, refusal)
+        is_clear = blames_exit and is_firm(refusal.reading) and link.accepted_at < streak.seen_at
+        is_suspended = streak.cause is not None and not is_outdated(streak, link, now)
+        if refusal.reading.about not in NOT_ABOUT_EVERYBODY or streak.cause or streak.is_long:
+            trouble = _describe_streak(Proof(link.hop, Scope.CLASS, class_id), streak, refusal)
             yield replace(trouble, is_outage=is_clear or is_suspended)
         if is_clear and link.deferrals is None and not link.breaker.fault:  # the mail of any route may disprove it
-            yield _describe_run(Proof(link.hop, Scope.MAIL), run, refusal)
-    for scope, runs in ((Scope.SENDER, record.list_sender_runs()), (Scope.DOMAIN, record.domains.items())):
-        for name, scoped_run in runs:
-            if scoped_run.cause is not None:
-                yield _describe_run(Proof(link.hop, scope, class_id, name), scoped_run, scoped_run.cause)
+            yield _describe_streak(Proof(link.hop, Scope.MAIL), streak, refusal)
+    for scope, streaks in ((Scope.SENDER, record.list_sender_streaks()), (Scope.DOMAIN, record.domains.items())):
+        for name, scoped_streak in streaks:
+            if scoped_streak.cause is not None:
+                yield _describe_streak(Proof(link.hop, scope, class_id, name), scoped_streak, scoped_streak.cause)
 
 
-def _describe_run(proof: Proof, run: Run, last: Refusal) -> Trouble:
+def _describe_streak(proof: Proof, streak: Streak, last: Refusal) -> Trouble:
     """Describe a series of consecutive refusals as a fault for operators, quoting the `last` one.
 
     `proof` names the kind of success that would disprove the fault.
@@ -206,9 +208,9 @@ def _describe_run(proof: Proof, run: Run, last: Refusal) -> Trouble:
         proof,
         HopState.REFUSING,
         str(last),
-        run.seen_at,
+        streak.seen_at,
         is_outage=False,
-        is_first_hand=bool(run.refused),
+        is_first_hand=bool(streak.refused),
         blames_address=last.reading.about is About.ADDRESS,
     )
 
@@ -225,6 +227,6 @@ def _hangs(link: MeasuredLink, now: float) -> bool:
     return link.is_silent and now - hangs.silent_since >= SILENCE_SHOWN_S
 
 
-def is_outdated(run: Run, link: MeasuredLink, now: float) -> bool:
+def is_outdated(streak: Streak, link: MeasuredLink, now: float) -> bool:
     """Return True if a suspension may have lost its cause. Only a message of its class can end it."""
-    return run.seen_at < min(link.accepted_at, now - OUTDATED_S)
+    return streak.seen_at < min(link.accepted_at, now - OUTDATED_S)

@@ -25,7 +25,7 @@ from router.choice.tier import Tier
 from router.class_ids import DIRECT_PREFIX
 from router.decision import PEER, Hop, Rule
 from router.explain.candidates import Candidates, add_condition, add_site
-from router.explain.conditions import Conditions
+from router.explain.conditions import HopConditions
 from router.explain.outlook import PERIOD_S, Account, ClassDemand, estimate_capacities, forecast_period
 from router.explain.reports import Candidate, Decision, Explanation, TierRow, TierState
 from router.explain.verdicts import DecidedCase
@@ -59,7 +59,7 @@ class Explanations:
     views: ClassViews
     adjacency: Adjacency
     backlogs: Backlogs
-    conditions: Conditions
+    conditions: HopConditions
     sites: Sites
     limits: ClusterLimits
     chooser: NextHopChooser

@@ -13,7 +13,7 @@ from gossip.linkstate import LinkState, NodeInfo
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.decision import Hop, HopKind, HopState
-from router.explain.conditions import Conditions
+from router.explain.conditions import HopConditions
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.planning.graph_copy import MeshGraph, build_read_only
@@ -42,7 +42,7 @@ class UserGraphs:
     """Builds and caches the read-only routing graphs that a node shows to sinks and operators."""
 
     def __init__(
-        self, node_id: str, node_name: str, views: ClassViews, adjacency: Adjacency, conditions: Conditions
+        self, node_id: str, node_name: str, views: ClassViews, adjacency: Adjacency, conditions: HopConditions
     ) -> None:
         self._node_id = node_id
         self._node_name = node_name

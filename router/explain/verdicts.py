@@ -15,7 +15,7 @@ from router.links.measured_link import MeasuredLink
 from router.settings import BACKUP_COST
 
 
-class Finding(NamedTuple):
+class Judgement(NamedTuple):
     """The verdict on a link, with its reason in words."""
 
     verdict: CandidateVerdict
@@ -42,20 +42,20 @@ class DecidedCase:
     hops_max: int
 
 
-def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding:
+def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement:
     """Return why a link was or was not chosen for a message, for operators. Lasting reasons come before brief ones.
 
     `allowed` is the number of further messages that flow control lets the link take.
     """
     if link is decided.chosen:
-        return Finding(CandidateVerdict.CHOSEN, str(decided.rule))
+        return Judgement(CandidateVerdict.CHOSEN, str(decided.rule))
     return (
         _judge_by_pin(decided, link)
         or _judge_by_route(decided.case, link)
         or _judge_transit(decided, link)
         or _ask_gate(decided.fallback_case if link in decided.case.view.fallbacks else decided.case, link)
         or _judge_by_load(decided, link, allowed)
-        or Finding(CandidateVerdict.OUTRANKED, _explain_outranked(decided, link))
+        or Judgement(CandidateVerdict.OUTRANKED, _explain_outranked(decided, link))
     )
 
 
@@ -67,47 +67,47 @@ def leads_to(link: MeasuredLink, tier: Tier) -> bool:
 # -- reasons that hold for all mail of the class -----------------------------------------------------------------------
 
 
-def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
+def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Judgement | None:
     """Return why a link was not chosen if an operator has pinned the class to another hop; otherwise None."""
     pin = decided.pin
     if pin is None or link.hop == pin.hop:
         return None
     left_s = pin.until - decided.case.now
-    return Finding(CandidateVerdict.PINNED_ELSEWHERE, f"the route is pinned to {pin.hop.id} for {left_s:.0f} s more")
+    return Judgement(CandidateVerdict.PINNED_ELSEWHERE, f"the route is pinned to {pin.hop.id} for {left_s:.0f} s more")
 
 
-def _judge_by_route(case: Case, link: MeasuredLink) -> Finding | None:
-    """Return a finding if a link leads to a hop that is not wanted for the message."""
+def _judge_by_route(case: Case, link: MeasuredLink) -> Judgement | None:
+    """Return a judgement if a link leads to a hop that is not wanted for the message."""
     destination = case.view.destination
     if link.is_exit and link.hop.id not in (*destination.exits, *destination.fallbacks):
         by_sink = ", but a route sink names it for some mail" if link.is_named else ""
-        return Finding(CandidateVerdict.POLICY, f"the route {destination.served_as} does not use it{by_sink}")
+        return Judgement(CandidateVerdict.POLICY, f"the route {destination.served_as} does not use it{by_sink}")
     return None
 
 
-def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Finding | None:
+def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Judgement | None:
     """Return why a message cannot pass through a peer that its class may use. Otherwise return None."""
     if link.is_exit or not link.in_service or link.hop in decided.case.view.bars:
         return None
     node_id = link.hop.name
     trace = decided.case.query.trace
     if node_id in trace and link.hop not in decided.paths:
-        return Finding(CandidateVerdict.IN_TRACE, "the message was there already")
+        return Judgement(CandidateVerdict.IN_TRACE, "the message was there already")
     if node_id in decided.no_transit:
-        return Finding(
+        return Judgement(
             CandidateVerdict.NO_TRANSIT, "it takes no mail from other nodes (policy, draining or overloaded)"
         )
     if node_id not in decided.case.view.compute_ranks():
-        return Finding(CandidateVerdict.NO_PATH, "it reaches no host of the route without this node")
+        return Judgement(CandidateVerdict.NO_PATH, "it reaches no host of the route without this node")
     if len(trace) >= decided.hops_max:
-        return Finding(CandidateVerdict.POLICY, f"the message made all {decided.hops_max} transfers that it may")
+        return Judgement(CandidateVerdict.POLICY, f"the message made all {decided.hops_max} transfers that it may")
     return None
 
 
 # -- reasons that hold for this message at this moment -----------------------------------------------------------------
 
 
-def _ask_gate(case: Case, link: MeasuredLink) -> Finding | None:
+def _ask_gate(case: Case, link: MeasuredLink) -> Judgement | None:
     """Return, in words for operators, why a message may not use a link now, or None if it may.
 
     If a rate or quota may be the cause, the limiter's more exact explanation is preferred.
@@ -117,14 +117,14 @@ def _ask_gate(case: Case, link: MeasuredLink) -> Finding | None:
         return None
     may_be_limited = bar.reason.is_busy or bar.reason in gate.OF_QUOTAS
     if may_be_limited and link.limiter is not None and (limit := link.limiter.explain(case.now)):
-        return Finding(CandidateVerdict.NO_SLOT, limit)
+        return Judgement(CandidateVerdict.NO_SLOT, limit)
     words = str(bar)
     if bar.until is not None:
         words += f", next trial in {max(0.0, bar.until - case.now):.1f} s"
-    return Finding(bar.reason.verdict, words)
+    return Judgement(bar.reason.verdict, words)
 
 
-def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding | None:
+def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement | None:
     """Return why a link is too busy for the message or of no use to it, or None if it could have taken the message.
 
     `allowed` is the number of further messages that flow control lets the link take.
@@ -132,11 +132,11 @@ def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> 
     if not link.is_exit:
         return _judge_path(decided, link, allowed)
     if allowed <= 0:
-        return Finding(CandidateVerdict.NO_ROOM, f"it has {link.inflight} messages, as many as it can finish soon")
+        return Judgement(CandidateVerdict.NO_ROOM, f"it has {link.inflight} messages, as many as it can finish soon")
     return None
 
 
-def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Finding | None:
+def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement | None:
     """Return why a peer with a free slot was not chosen, or None if it has merely lost to a better hop.
 
     `decided.paths` has the peers that the message could use, each with the exits behind it. `allowed` is the number of
@@ -147,15 +147,15 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Fin
         # A path is futile if its exit would not take the message from any node. Its `bars` say why.
         if paths and all(path.is_futile for path in paths):
             first_obstacle = paths[0].bars[0]
-            return Finding(first_obstacle.reason.verdict, f"it leads to {paths[0].exit.id}, but {first_obstacle}")
+            return Judgement(first_obstacle.reason.verdict, f"it leads to {paths[0].exit.id}, but {first_obstacle}")
         if any(leads_to(link, tier) for tier in decided.case.view.tiers if tier not in decided.tiers_in_use):
-            return Finding(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
-        return Finding(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to a host of the route")
+            return Judgement(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
+        return Judgement(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to a host of the route")
     if allowed <= 0:
         exits = ", ".join(sorted(hop.id for hop in decided.paths[link.hop]))
-        return Finding(CandidateVerdict.NO_ROOM, f"it has as much mail as it can soon pass on to {exits}")
+        return Judgement(CandidateVerdict.NO_ROOM, f"it has as much mail as it can soon pass on to {exits}")
     if decided.chosen is None:
-        return Finding(CandidateVerdict.NO_GAIN, "the mail leaves sooner if this node sends it itself")
+        return Judgement(CandidateVerdict.NO_GAIN, "the mail leaves sooner if this node sends it itself")
     return None
 
 

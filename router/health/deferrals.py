@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from router.decision import AttemptOutcome, HopKind, OutcomeKind
-from router.health.streaks import RUN_MAX, RUN_MIN
+from router.health.streaks import STREAK_MAX, STREAK_MIN
 from router.health.suspensions import WAKE_AFTER_S
 from router.reading import About, Reading, Stage
 
@@ -62,9 +62,9 @@ class Deferrals:
             return
         is_explained = reading is not None and reading.about is About.HOST
         is_sure = is_explained or outcome.message in self.messages
-        if len(self.messages) < RUN_MAX:
+        if len(self.messages) < STREAK_MAX:
             self.messages.add(outcome.message)
-        self.are_of_all_mail |= is_sure and len(self.messages) >= RUN_MIN
+        self.are_of_all_mail |= is_sure and len(self.messages) >= STREAK_MIN
 
     def is_outage(self, now: float) -> bool:
         """Return True if the exit has deferred all mail for so long that its recovery should wake that mail."""

@@ -49,7 +49,7 @@ ADVERTISE_ATTEMPTS_RATIO = 1.8
 """The same factor for the attempts. With a lower value, a healthy cluster gossips more."""
 
 
-class Report(NamedTuple):
+class ScoreReport(NamedTuple):
     """What one member has measured of a smart host."""
 
     machine: str
@@ -63,7 +63,7 @@ class Scores:
 
     def __init__(self, links: Mapping[str, MeasuredLink]) -> None:
         self._links = links
-        self._reports: dict[str, list[Report]] = {}
+        self._reports: dict[str, list[ScoreReport]] = {}
         """The other members' reports on each smart host that they have used lately, by hop id."""
         self._review_at = -math.inf
         self.poor: set[Hop] = set()
@@ -80,7 +80,9 @@ class Scores:
             machine = OWN_MACHINE if name_machine(node) == own_machine else name_machine(node)
             for link in node.links:
                 if (counts := link.counts) is not None:
-                    report = Report(machine, _read_counts(counts), link.availability_permille / 1000, counts.is_harmful)
+                    report = ScoreReport(
+                        machine, _read_counts(counts), link.availability_permille / 1000, counts.is_harmful
+                    )
                     self._reports.setdefault(link.hop, []).append(report)
 
     def on_timer(self, now: float) -> None:
@@ -95,13 +97,13 @@ class Scores:
             others = reports.get(link.hop.id, [])
             _pool(link, own, others, now)
             if own.attempts:
-                reports[link.hop.id] = [*others, Report(OWN_MACHINE, own)]
+                reports[link.hop.id] = [*others, ScoreReport(OWN_MACHINE, own)]
         self._judge_harm(reports)
         self.poor = {link.hop for link in hosts if link.hop in self.harmful or link.compute_trust(now) < POOR_TRUST}
         for link in hosts:
             link.counts = _follow(link.counts, link.reliability.count(now), is_harmful=link.hop in self.harmful)
 
-    def _judge_harm(self, reports: Mapping[str, Sequence[Report]]) -> None:
+    def _judge_harm(self, reports: Mapping[str, Sequence[ScoreReport]]) -> None:
         """Find the harmful hosts. Another member's verdict is adopted if the counts do not clear the host."""
         before = self.harmful
         self.harmful = set()
@@ -119,7 +121,7 @@ class Scores:
                 self.harmful.add(hop)
 
 
-def _pool(link: MeasuredLink, own: Tally, others: Sequence[Report], now: float) -> None:
+def _pool(link: MeasuredLink, own: Tally, others: Sequence[ScoreReport], now: float) -> None:
     """Set the bounds that the other members' reports put on the scores of a link."""
     link.pooled_availability = 1.0
     link.pooled_reliability = 1.0
@@ -129,14 +131,14 @@ def _pool(link: MeasuredLink, own: Tally, others: Sequence[Report], now: float) 
     if len({report.machine for report in others}) > 1:
         downtime = 1 - max(report.availability for report in others)
         link.pooled_availability = 1 - downtime * link.availability.compute_assumed_share(now)
-    outlier = _find_outlier([*others, Report(OWN_MACHINE, own)], attrgetter("failures"))
+    outlier = _find_outlier([*others, ScoreReport(OWN_MACHINE, own)], attrgetter("failures"))
     borrowed = _sum_without(others, None if outlier == OWN_MACHINE else outlier)
     link.borrowed_attempts = min(borrowed.attempts, BORROWED_MAX)
     if borrowed.attempts and (own + borrowed).has_recurred:
         link.pooled_reliability = 1 - (own + borrowed.scale(link.borrowed_attempts / borrowed.attempts)).failure_share
 
 
-def _sum_harms(reports: Sequence[Report]) -> Tally:
+def _sum_harms(reports: Sequence[ScoreReport]) -> Tally:
     """Return the counts that show the harm which the host itself does."""
     outlier = _find_outlier(reports, attrgetter("harms"))
     rest = _sum_without(reports, outlier)
@@ -146,7 +148,7 @@ def _sum_harms(reports: Sequence[Report]) -> Tally:
     return rest if rest.attempts * own.harm_share >= OWN_FAULT_HARMS_MIN else rest + own
 
 
-def _find_outlier(reports: Sequence[Report], count: Callable[[Tally], float]) -> str | None:
+def _find_outlier(reports: Sequence[ScoreReport], count: Callable[[Tally], float]) -> str | None:
     """Return the machine at which something goes wrong far more often than at the others that use a host, or None."""
     tallies: defaultdict[str, Tally] = defaultdict(Tally)
     for report in reports:
@@ -157,7 +159,7 @@ def _find_outlier(reports: Sequence[Report], count: Callable[[Tally], float]) ->
     return worst if round(rest.attempts) and is_far_worse else None
 
 
-def _sum_without(reports: Iterable[Report], machine: str | None) -> Tally:
+def _sum_without(reports: Iterable[ScoreReport], machine: str | None) -> Tally:
     return sum((report.tally for report in reports if report.machine != machine), NO_ATTEMPTS)
 
 

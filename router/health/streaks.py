@@ -1,20 +1,20 @@
 """Keeps the recent refusals of one exit, and decides when they suspend it.
 
-A *run* is the different messages that an exit has refused since it last accepted one. Only an accepted message ends a
-run; no timer does. Each waiting message remembers its first refusal, so a run is rebuilt after a restart.
+A *streak* is the different messages that an exit has refused since it last accepted one. Only an acceptance ends a
+streak; no timer does. Each waiting message remembers its first refusal, so a streak is rebuilt after a restart.
 
-    the replies of a run are about       the exit is suspended
-    the recipient, or unknown, at RCPT   for one domain, after `RUN_MIN` of its addresses, if another exit takes one
+    the replies of a streak are about    the exit is suspended
+    the recipient, or unknown, at RCPT   for one domain, after `STREAK_MIN` of its addresses, if another exit takes one
     the form or signatures               like the last row, but only for messages that another exit has taken
     the size, or other content           never
     the sender                           for that address after `EXPLAINED_MIN` messages, and for its sender
                                          after as many addresses
     the account, address or host         for everybody, after `EXPLAINED_MIN` messages
-    nothing that is known                for a sender after `RUN_MIN` messages, and for everybody after as many senders
+    nothing that is known                for a sender after `STREAK_MIN` messages, and for all after as many senders
 
-A run that one domain can explain keeps no mail for other domains from the exit.
+A streak that one domain can explain keeps no mail for other domains from the exit.
 
-A *sender* includes its tagged addresses (`fold_sender`).
+A *sender* includes its tagged addresses (`fold_sender`). Findings and stored notes call a streak a *run*.
 
 A suspended exit gets no mail, except for single messages that test it. If the suspension is only *inferred*, and is not
 what the host has said, new mail without another way out is offered to it too.
@@ -33,11 +33,11 @@ from router.health.crowd import Crowd
 from router.health.doubt import Doubt, Repeat
 from router.pause import Pause
 from router.reading import ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage
-from router.refusals.table import MAY_MEAN_DOMAIN, Evidence
+from router.refusals.table import MAY_MEAN_DOMAIN, OtherMail
 
 EXPLAINED_MIN = 2
 """How many messages in a row suspend an exit if its replies say why. With 1, one misread reply would suspend it."""
-RUN_MIN = 3
+STREAK_MIN = 3
 """How many refusals in a row show that a host takes nothing. With a higher value, more mail bounces before that."""
 TRIAL_FIRST_S = 1.0
 """The first pause between two messages that test a suspended exit. Each further pause is twice as long."""
@@ -51,14 +51,14 @@ TRIAL_TURNS = 10
 """Tests for a sender or domain use at most one in this many turns of a host's rate. With fewer, other mail waits."""
 ACCEPTED_KEPT_S = 600.0
 """For this long after an exit has accepted one address of a sender, the refusal of others says nothing about it."""
-RUN_MAX = 16
-"""Most refusals that are remembered of one run. The oldest are forgotten first."""
+STREAK_MAX = 16
+"""Most refusals that are remembered of one streak. The oldest are forgotten first."""
 SENDERS_MAX = 1000
 """Most refused senders, and most domains, that are kept for one exit and class. The oldest are forgotten first."""
 DOUBTS_MAX = 100
 """Most wordings of doubted refusals that are remembered for one exit and class. The table is cleared when full."""
 OPINION_FACTOR = 4
-"""After another exit has refused an address too, the run of its domain must grow this much before one is asked again.
+"""After another exit has refused an address too, its domain's streak must grow this much before one is asked again.
 
 With a lower value, a domain without mailboxes costs more refusals. With a higher one, more mail bounces if a dead
 address happened to be the test of an exit that refuses the whole domain.
@@ -66,7 +66,7 @@ address happened to be the test of an exit that refuses the whole domain.
 SHOWN_CHARACTERS_MAX = 250
 """A reply is cut to this length where it is quoted with its reading."""
 NOT_ABOUT_EVERYBODY = ABOUT_THE_MESSAGE | {About.SENDER}
-AnyRun = TypeVar("AnyRun", bound="Run")
+AnyStreak = TypeVar("AnyStreak", bound="Streak")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Refusal:
     first_at: float
     """When this exit first refused the message with 5yz, in monotonic seconds; now if it has not before."""
     in_run: bool = False
-    """True if an earlier refusal of the message was part of a run, possibly before a restart."""
+    """True if an earlier refusal of the message was part of a streak, possibly before a restart."""
     recipient: str = ""
     """The first address that was refused at RCPT, in its canonical form; empty for a refusal at another stage."""
     refused_by: tuple[Hop, ...] = ()
@@ -133,19 +133,19 @@ def name_sender(address: str) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class Run:
+class Streak:
     """The refusals of an exit since it last accepted mail, either of anybody or of one sender."""
 
     refused: dict[str, Refusal] = field(default_factory=dict)
     """The latest refusal of each message, oldest first."""
     since: float = 0.0
-    """When the first refusal of the run was recorded. All times are monotonic seconds."""
+    """When the first refusal of the streak was recorded. All times are monotonic seconds."""
     seen_at: float = 0.0
     """When the latest refusal was recorded."""
     accepted_at: float = -math.inf
     """When the latest attempt began that the exit has accepted."""
     is_long: bool = False
-    """True if the run has reached `RUN_MIN` firm refusals."""
+    """True if the streak has reached `STREAK_MIN` firm refusals."""
     cause: Refusal | None = None
     """The latest refusal for which the exit is suspended; None if it is not suspended."""
     firm: bool = False
@@ -182,7 +182,7 @@ class Run:
 
     @property
     def may_be_spam(self) -> bool:
-        """Whether every refusal of the run may be a verdict on the content of its message."""
+        """Whether every refusal of the streak may be a verdict on the content of its message."""
         return bool(self.refused) and all(_may_be_spam_verdict(refusal.reading) for refusal in self.refused.values())
 
     @property
@@ -199,16 +199,16 @@ class Run:
     def add(self, refusal: Refusal, now: float) -> None:
         """Append to an exit's series of consecutive refusals, in place of an earlier refusal of the same message.
 
-        With `RUN_MIN` permanent or account refusals, the series is long: the exit then seems to refuse everything.
+        With `STREAK_MIN` permanent or account refusals, the series is long: the exit then seems to refuse everything.
         """
         if not self.refused and self.cause is None:
             self.since = now
         self.seen_at = now
         self.refused.pop(refusal.message, None)
         self.refused[refusal.message] = refusal
-        if len(self.refused) > RUN_MAX:
+        if len(self.refused) > STREAK_MAX:
             del self.refused[next(iter(self.refused))]
-        if sum(is_firm(item.reading) for item in self.refused.values()) >= RUN_MIN:
+        if sum(is_firm(item.reading) for item in self.refused.values()) >= STREAK_MIN:
             self.is_long = True
 
     def suspend(self, cause: Refusal, now: float, pause_s: float = TRIAL_FIRST_S) -> None:
@@ -248,21 +248,21 @@ class Run:
         self.blamed_exit_at = math.inf
 
     def has_accepted_since(self, refusal: Refusal) -> bool:
-        """Return True if the exit has accepted mail of this run that was sent after it first refused a message."""
+        """Return True if the exit has accepted mail of this streak that was sent after it first refused a message."""
         return self.accepted_at > refusal.first_at
 
 
 @dataclass(slots=True, eq=False)
-class AddressRun(Run):
+class AddressStreak(Streak):
     """The refusals of one exact address, whose replies blame the sender."""
 
 
 @dataclass(slots=True, eq=False)
-class DomainRun(Run):
+class DomainStreak(Streak):
     """The addresses of one domain that an exit has refused since it last accepted one."""
 
     addresses_count: int = 0
-    opinion_due_count: int = RUN_MIN
+    opinion_due_count: int = STREAK_MIN
     """From this many addresses on, a refused message is offered to another exit."""
 
     @property
@@ -271,40 +271,40 @@ class DomainRun(Run):
         return self.cause is not None or self.addresses_count >= self.opinion_due_count
 
     def add(self, refusal: Refusal, now: float) -> None:
-        """Append a refusal to the run, in place of an earlier one of the same address."""
+        """Append a refusal to the streak, in place of an earlier one of the same address."""
         if refusal.recipient not in self.refused:
             self.addresses_count += 1
-        Run.add(self, replace(refusal, message=refusal.recipient), now)
+        Streak.add(self, replace(refusal, message=refusal.recipient), now)
 
 
 class ExitRecord:
-    """The runs of one exit for one destination class: that of all mail, and one for each refused sender and domain."""
+    """The streaks of one exit for one class: that of all mail, and one for each refused sender and domain."""
 
     def __init__(self) -> None:
-        self.all = Run()
-        self.senders: dict[str, Run] = {}
-        self.addresses: dict[str, AddressRun] = {}
-        self.domains: dict[str, DomainRun] = {}
+        self.all = Streak()
+        self.senders: dict[str, Streak] = {}
+        self.addresses: dict[str, AddressStreak] = {}
+        self.domains: dict[str, DomainStreak] = {}
         self.crowd = Crowd()
         self.doubts: dict[str, Doubt] = {}
-        """What repeats have shown about the refusals of long runs, by the words that their readings have matched."""
+        """What repeats have shown about the refusals of long streaks, by the words that their readings have matched."""
 
-    def list_sender_runs(self) -> list[tuple[str, Run]]:
-        """Return the runs of all senders and single addresses, with their names."""
+    def list_sender_streaks(self) -> list[tuple[str, Streak]]:
+        """Return the streaks of all senders and single addresses, with their names."""
         return [*self.senders.items(), *self.addresses.items()]
 
     def note_accepted(self, sender: str, began: float, domains: Collection[str] = ()) -> None:
         """End the exit's series of refusals of all mail, of `sender` and of `domains`, as it has taken a message."""
         if self.all.cause is not None:  # the senders and domains were refused with everybody else
-            for _, run in self.list_sender_runs():
-                run.release()
+            for _, streak in self.list_sender_streaks():
+                streak.release()
             self.domains.clear()
         for domain in domains:
             self.domains.pop(domain, None)
         self.all.end(began)
         self.crowd.note_accepted(began)
-        for run in filter(None, (self.addresses.get(sender), self.senders.get(name_sender(sender)))):
-            run.end(began)
+        for streak in filter(None, (self.addresses.get(sender), self.senders.get(name_sender(sender)))):
+            streak.end(began)
 
     def note_refused(self, refusal: Refusal, now: float) -> None:
         """Add a refusal to the exit's series for all mail, the sender and the domain, and suspend the exit if need be.
@@ -319,77 +319,77 @@ class ExitRecord:
             return
         if refusal.is_unexplained:
             refusal = self._add_to_crowd(refusal, now)
-        sender_run = _touch(self.senders, name_sender(refusal.sender), Run)
+        sender_streak = _touch(self.senders, name_sender(refusal.sender), Streak)
         add_to_sender = self._add_to_address if refusal.reading.about is About.SENDER else self._add_to_sender
         if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):
-            sender_run.blamed_exit_at = min(sender_run.blamed_exit_at, now)
+            sender_streak.blamed_exit_at = min(sender_streak.blamed_exit_at, now)
             # If the exit has accepted other mail since it began to refuse this sender, the sender is the cause.
-            if sender_run.blamed_exit_at < self.all.accepted_at and not refusal.domain:
+            if sender_streak.blamed_exit_at < self.all.accepted_at and not refusal.domain:
                 refusal = replace(refusal, reading=replace(refusal.reading, about=About.SENDER))
         self._add_to_doubt(refusal, now)
         is_domain_suspended = refusal.domain in self.domains and self.domains[refusal.domain].cause is not None
         if not is_domain_suspended:
             self._add_to_all_mail(refusal, now)
-            add_to_sender(sender_run, refusal, now)
+            add_to_sender(sender_streak, refusal, now)
         if refusal.domain:
-            _touch(self.domains, refusal.domain, DomainRun).add(refusal, now)
+            _touch(self.domains, refusal.domain, DomainStreak).add(refusal, now)
 
     def note_same_opinion(self, domain: str) -> None:
         """Record that two exits, of which this is one, have refused the same address of a domain."""
-        if (run := self.domains.get(domain)) is not None:
-            run.opinion_due_count = max(run.opinion_due_count, OPINION_FACTOR * run.addresses_count)
+        if (streak := self.domains.get(domain)) is not None:
+            streak.opinion_due_count = max(streak.opinion_due_count, OPINION_FACTOR * streak.addresses_count)
 
-    def note_other_opinion(self, domain: str, now: float) -> DomainRun | None:
+    def note_other_opinion(self, domain: str, now: float) -> DomainStreak | None:
         """Record that another exit has accepted an address that this one has refused.
 
-        If this exit has refused `RUN_MIN` addresses of the domain in a row, it is now suspended for the domain, and
+        If this exit has refused `STREAK_MIN` addresses of the domain in a row, it is now suspended for the domain, and
         that series of refusals is returned. Otherwise, or if it is suspended already, return None.
         """
-        run = self.domains.get(domain)
-        if run is None or len(run.refused) < RUN_MIN:
+        streak = self.domains.get(domain)
+        if streak is None or len(streak.refused) < STREAK_MIN:
             return None
-        if run.cause is not None or self.all.cause is not None:
+        if streak.cause is not None or self.all.cause is not None:
             return None
-        run.suspend(next(reversed(run.refused.values())), now)
-        return run
+        streak.suspend(next(reversed(streak.refused.values())), now)
+        return streak
 
-    def begin_trial(self, run: Run, now: float, turn_s: float) -> None:
+    def begin_trial(self, streak: Streak, now: float, turn_s: float) -> None:
         """Record that a message tests one of the exit's suspensions, and double the pause before the next test.
 
         `turn_s` is the time between two messages if the exit's rate is used up, and otherwise 0. If the exit accepts
         other mail, tests leave it most of those turns.
         """
-        longest_s = max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - run.since)) if run is self.all else TRIAL_MAX_S
-        run.pause.double(now, TRIAL_FIRST_S, min(longest_s, TRIAL_MAX_S))
-        if self.all.accepted_at > run.since:
-            run.pause.until = max(run.pause.until, now + min(TRIAL_TURNS * turn_s, TRIAL_MAX_S))
+        longest_s = max(TRIAL_SOON_S, TRIAL_AGE_SHARE * (now - streak.since)) if streak is self.all else TRIAL_MAX_S
+        streak.pause.double(now, TRIAL_FIRST_S, min(longest_s, TRIAL_MAX_S))
+        if self.all.accepted_at > streak.since:
+            streak.pause.until = max(streak.pause.until, now + min(TRIAL_TURNS * turn_s, TRIAL_MAX_S))
 
-    def note_contradiction(self, sender: str, message: str, now: float) -> Run | None:
+    def note_contradiction(self, sender: str, message: str, now: float) -> Streak | None:
         """Record that another exit has accepted a message whose form or signatures this exit has refused.
 
-        After `RUN_MIN` such senders this exit is suspended for all mail, and after as many messages of one sender for
-        that sender. Return the series of refusals behind a new suspension, or None.
+        After `STREAK_MIN` such senders this exit is suspended for all mail, and after as many messages of one sender
+        for that sender. Return the streak behind a new suspension, or None.
         """
-        sender_run = self.senders.get(name_sender(sender))
-        refusal = sender_run.refused.get(message) if sender_run is not None else None
-        if sender_run is None or refusal is None or not refusal.reading.names_form:
+        sender_streak = self.senders.get(name_sender(sender))
+        refusal = sender_streak.refused.get(message) if sender_streak is not None else None
+        if sender_streak is None or refusal is None or not refusal.reading.names_form:
             return None
-        for run, sender_or_message in ((self.all, fold_sender(sender)), (sender_run, message)):
-            if run.cause is not None:
+        for streak, sender_or_message in ((self.all, fold_sender(sender)), (sender_streak, message)):
+            if streak.cause is not None:
                 return None
-            run.contradicted.add(sender_or_message)
-            if len(run.contradicted) >= RUN_MIN:
-                run.suspend(refusal, now)
-                run.firm = False  # other mail may well pass, so the exit is still used if it is the last one
-                return run
+            streak.contradicted.add(sender_or_message)
+            if len(streak.contradicted) >= STREAK_MIN:
+                streak.suspend(refusal, now)
+                streak.firm = False  # other mail may well pass, so the exit is still used if it is the last one
+                return streak
         return None
 
-    def list_explained_senders(self, domain: str) -> dict[str, Run]:
+    def list_explained_senders(self, domain: str) -> dict[str, Streak]:
         """Return the senders for whom the exit is suspended only because it refuses a domain, with their refusals."""
         return {
-            sender: run
-            for sender, run in self.senders.items()
-            if run.cause is not None and all(refusal.domain == domain for refusal in _list_held_against(run))
+            sender: streak
+            for sender, streak in self.senders.items()
+            if streak.cause is not None and all(refusal.domain == domain for refusal in _list_held_against(streak))
         }
 
     def take_turn(self, refusal: Refusal, now: float) -> Repeat:
@@ -405,39 +405,39 @@ class ExitRecord:
             return Repeat.SEND
         return doubt.take_turn(refusal.subject, refusal.first_at, now, exit_works=self.all.has_accepted_since(refusal))
 
-    def find_suspension(self, sender: str) -> Run | None:
-        """Return the run because of which the exit is suspended for this sender's mail, or None."""
-        runs = (self.all, self.addresses.get(sender), self.senders.get(name_sender(sender)))
-        return next((run for run in runs if run is not None and run.cause is not None), None)
+    def find_suspension(self, sender: str) -> Streak | None:
+        """Return the streak because of which the exit is suspended for this sender's mail, or None."""
+        streaks = (self.all, self.addresses.get(sender), self.senders.get(name_sender(sender)))
+        return next((streak for streak in streaks if streak is not None and streak.cause is not None), None)
 
-    def weigh(self, refusal: Refusal, now: float) -> Evidence:
+    def weigh(self, refusal: Refusal, now: float) -> OtherMail:
         """Return what the exit's answers to other mail show about whether it or a refused message is at fault.
 
         The refusal is `proven` if the exit has since accepted comparable mail. Only mail of the same sender is
         comparable, unless the reply blames the message or an unauthenticated client has sent it. If the reply blames
         the sender, only the exact address is.
         """
-        sender_run = self.senders.get(name_sender(refusal.sender))
+        sender_streak = self.senders.get(name_sender(refusal.sender))
         if refusal.reading.about is About.SENDER:
-            sender_run = self.addresses.get(refusal.sender)
+            sender_streak = self.addresses.get(refusal.sender)
         suspension = self.find_suspension(refusal.sender)
         is_any_comparable = refusal.reading.about in ABOUT_THE_MESSAGE or refusal.reading.of_stranger
-        comparable = self.all if is_any_comparable else sender_run
-        domain_run = self.domains.get(refusal.domain)
+        comparable = self.all if is_any_comparable else sender_streak
+        domain_streak = self.domains.get(refusal.domain)
         is_in_crowd = refusal.is_unexplained and (refusal.in_run or self.crowd.includes(refusal.first_at))
-        return Evidence(
+        return OtherMail(
             takes_nothing=self.all.is_long,
             proven=comparable is not None and comparable.has_accepted_since(refusal),
             others_pass=self.all.has_accepted_since(refusal),
             suspended=suspension is not None,
-            may_be_spam=suspension is not None and suspension is sender_run and suspension.may_be_spam,
-            may_refuse_domain=domain_run is not None and domain_run.needs_opinion,
+            may_be_spam=suspension is not None and suspension is sender_streak and suspension.may_be_spam,
+            may_refuse_domain=domain_streak is not None and domain_streak.needs_opinion,
             age_s=now - refusal.first_at,
             is_one_of_many=is_in_crowd and not self.crowd.is_believed(refusal.first_at),
         )
 
     def _add_to_crowd(self, refusal: Refusal, now: float) -> Refusal:
-        """Count a refusal in unknown words, and return it as the runs count it: as new if the exit has closed again."""
+        """Count a refusal in unknown words, and return it as streaks count it: as new if the exit has closed again."""
         if not refusal.is_repeat:
             self.crowd.note_first(refusal.count, now)
             return refusal
@@ -477,14 +477,14 @@ class ExitRecord:
         if about not in NOT_ABOUT_EVERYBODY and _refuses_everybody(self.all):
             self.all.suspend(refusal, now)
 
-    def _add_to_address(self, sender_run: Run, refusal: Refusal, now: float) -> None:
+    def _add_to_address(self, sender_streak: Streak, refusal: Refusal, now: float) -> None:
         """Count a reply that blames the sender against its exact address, and each such address against the sender."""
-        self._add_to_sender(_touch(self.addresses, refusal.sender, AddressRun), refusal, now)
-        if now - sender_run.accepted_at >= ACCEPTED_KEPT_S:
-            self._add_to_sender(sender_run, replace(refusal, message=f"<{refusal.sender}>"), now)
-            sender_run.is_inferred = sender_run.firm
+        self._add_to_sender(_touch(self.addresses, refusal.sender, AddressStreak), refusal, now)
+        if now - sender_streak.accepted_at >= ACCEPTED_KEPT_S:
+            self._add_to_sender(sender_streak, replace(refusal, message=f"<{refusal.sender}>"), now)
+            sender_streak.is_inferred = sender_streak.firm
 
-    def _add_to_sender(self, own: Run, refusal: Refusal, now: float) -> None:
+    def _add_to_sender(self, own: Streak, refusal: Refusal, now: float) -> None:
         """Add a refusal to `own`, its sender's consecutive refusals, and suspend the exit for that sender if need be.
 
         A message that was first refused before the exit last accepted the sender's mail is ignored.
@@ -496,38 +496,38 @@ class ExitRecord:
             own.suspend(refusal, now)
 
 
-def _touch(runs: dict[str, AnyRun], name: str, kind: type[AnyRun]) -> AnyRun:
+def _touch(streaks: dict[str, AnyStreak], name: str, kind: type[AnyStreak]) -> AnyStreak:
     """Return the series of refusals of a sender or domain, creating it if need be, in a bounded LRU table."""
-    run = runs.pop(name, None) or kind()
-    runs[name] = run
-    if len(runs) > SENDERS_MAX:
-        del runs[next(iter(runs))]
-    return run
+    streak = streaks.pop(name, None) or kind()
+    streaks[name] = streak
+    if len(streaks) > SENDERS_MAX:
+        del streaks[next(iter(streaks))]
+    return streak
 
 
-def _refuses_everybody(run: Run) -> bool:
-    """Return True if an exit's consecutive refusals (`run`) justify suspending it for all senders.
+def _refuses_everybody(streak: Streak) -> bool:
+    """Return True if an exit's consecutive refusals (`streak`) justify suspending it for all senders.
 
     Enough replies must blame the exit itself, or concern different senders, and one recipient domain must not explain
     them all. A suspended exit stays suspended.
     """
-    refusals = run.refused.values()
+    refusals = streak.refused.values()
     explained_count = sum(refusal.reading.about in ABOUT_THE_EXIT for refusal in refusals)
     senders = {name_sender(item.sender) for item in refusals if item.reading.about not in NOT_ABOUT_EVERYBODY}
-    is_enough = explained_count >= EXPLAINED_MIN or len(senders) >= RUN_MIN
-    return run.cause is not None or (is_enough and not run.only_domain)
+    is_enough = explained_count >= EXPLAINED_MIN or len(senders) >= STREAK_MIN
+    return streak.cause is not None or (is_enough and not streak.only_domain)
 
 
-def _refuses_sender(run: Run) -> bool:
+def _refuses_sender(streak: Streak) -> bool:
     """Return True if an exit's consecutive refusals of one sender justify suspending it for that sender."""
-    topics = [refusal.reading.about for refusal in _list_held_against(run)]
+    topics = [refusal.reading.about for refusal in _list_held_against(streak)]
     explained_count = len(topics) - topics.count(About.UNKNOWN)
-    return run.cause is not None or explained_count >= EXPLAINED_MIN or len(topics) >= RUN_MIN
+    return streak.cause is not None or explained_count >= EXPLAINED_MIN or len(topics) >= STREAK_MIN
 
 
-def _list_held_against(run: Run) -> list[Refusal]:
-    """Return the refusals of a sender's run that do not blame their message."""
-    return [refusal for refusal in run.refused.values() if refusal.reading.about not in ABOUT_THE_MESSAGE]
+def _list_held_against(streak: Streak) -> list[Refusal]:
+    """Return the refusals of a sender's streak that do not blame their message."""
+    return [refusal for refusal in streak.refused.values() if refusal.reading.about not in ABOUT_THE_MESSAGE]
 
 
 def _may_be_spam_verdict(reading: Reading) -> bool:

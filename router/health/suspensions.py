@@ -25,10 +25,10 @@ from router.decision import NO_CHANGES, Closure, Hop, HopKind, RefusalChange, Ro
 from router.health.blocks import Block, Blocks
 from router.health.doubt import Repeat
 from router.health.hearsay import Hearsay
-from router.health.streaks import TRIAL_FIRST_S, TRIAL_MAX_S, ExitRecord, Refusal, Run
+from router.health.streaks import TRIAL_FIRST_S, TRIAL_MAX_S, ExitRecord, Refusal, Streak
 from router.patterns import NULL_SENDER
 from router.reading import About, Reading, Stage
-from router.refusals.table import Evidence
+from router.refusals.table import OtherMail
 from router.refusals.unexplained import Allowances
 
 ADVERTISE_AFTER_S = 2.0
@@ -42,16 +42,16 @@ REPORTED_PAUSE_S = 20.0
 With a higher value the provider sees fewer refusals, but a node whose own login works waits longer.
 """
 WAKE_AFTER_S = 30.0
-"""When a run that has lasted this long ends, the deferred mail of its class is retried at once.
+"""When a streak that has lasted this long ends, the deferred mail of its class is retried at once.
 
-A shorter run has deferred little mail, which is due again soon anyway.
+A shorter streak has deferred little mail, which is due again soon anyway.
 """
 WATCH_S = 600.0
 """After a test for one sender or domain, messages are routed one by one for this long, so that only one is a test."""
 DIRECT_CLASSES = "(direct delivery)"
 """The class id under which the refusals of all classes `mx:DOMAIN` are counted together.
 
-A smart host gets such mail as a fallback, or from a sink. With a run for each domain, it would seldom be suspended.
+A smart host gets such mail as a fallback, or from a sink. With a streak for each domain, it would seldom be suspended.
 """
 
 
@@ -74,7 +74,7 @@ class Addressing:
     """An id that tells the message from others."""
 
 
-class Report(NamedTuple):
+class ReportedSuspension(NamedTuple):
     """Identifies a suspension that another node advertises."""
 
     node_id: str
@@ -90,12 +90,12 @@ class Suspensions:
 
     def __init__(self, unexplained_moves_max: int = 0) -> None:
         self._records: dict[tuple[Hop, str], ExitRecord] = {}
-        """The runs of each exit that has refused mail, by exit and class id."""
+        """The streaks of each exit that has refused mail, by exit and class id."""
         self._phases: dict[str, dict[Hop, Phase]] = {}
         """The exits that are suspended for everybody, by class id."""
         self._watched_until: dict[str, float] = {}
         """For each class id, the time until which a suspension for some sender or domain may affect its mail."""
-        self._reported: dict[Report, ClassRefusal] = {}
+        self._reported: dict[ReportedSuspension, ClassRefusal] = {}
         self._heard: set[str] = set()
         """The nodes whose links were known at the last merge. The first report of any other may be of any age."""
         self._refusing_exits: dict[str, set[Hop]] = {}
@@ -137,7 +137,7 @@ class Suspensions:
         """Return True if the exit is suspended for all mail of the class."""
         return hop in self._phases.get(group_class(class_id), ())
 
-    def find(self, hop: Hop, class_id: str, sender: str | None = None) -> Run | None:
+    def find(self, hop: Hop, class_id: str, sender: str | None = None) -> Streak | None:
         """Return the series of refusals for which an exit is suspended, for everybody or for `sender`, or None."""
         class_id = group_class(class_id)
         if sender is None:
@@ -152,18 +152,19 @@ class Suspensions:
         return {
             hop
             for hop in hops
-            if hop in blocked or any(not run.pause.is_over(now) for run in self._list_runs(hop, class_id, domains))
+            if hop in blocked
+            or any(not streak.pause.is_over(now) for streak in self._list_streaks(hop, class_id, domains))
         }
 
     def list_lately_avoided(self, domains: Collection[str], now: float) -> set[Hop]:
         """Return the exits that are blocked at one of `domains`, whose mail has lately gone to another hop."""
         return self._blocks.list_lately_avoided(domains, now)
 
-    def _list_runs(self, hop: Hop, class_id: str, domains: Iterable[str]) -> list[Run]:
-        """Return the runs because of which the exit is suspended for some of these domains."""
+    def _list_streaks(self, hop: Hop, class_id: str, domains: Iterable[str]) -> list[Streak]:
+        """Return the streaks because of which the exit is suspended for some of these domains."""
         record = self._records.get((hop, class_id))
-        runs = map(record.domains.get, domains) if record is not None else ()
-        return [run for run in runs if run is not None and run.cause is not None]
+        streaks = map(record.domains.get, domains) if record is not None else ()
+        return [streak for streak in streaks if streak is not None and streak.cause is not None]
 
     def find_account_refusal(self, hop: Hop, class_id: str) -> Refusal | None:
         """Return a refusal of the account since the exit last accepted mail of the class, suspended or not."""
@@ -173,7 +174,7 @@ class Suspensions:
         refusals = self._records[hop, class_id].all.refused.values()
         return next((refusal for refusal in refusals if refusal.reading.about is About.ACCOUNT), None)
 
-    def list_excluded(self, class_id: str) -> dict[Hop, Run]:
+    def list_excluded(self, class_id: str) -> dict[Hop, Streak]:
         """Return the exits that are suspended for all mail of a class, and that are not due to be tested."""
         class_id = group_class(class_id)
         phases = self._phases.get(class_id, {})
@@ -184,19 +185,19 @@ class Suspensions:
 
         That is so if the refusal is about the account, or if the node `relay` reports the same suspension.
         """
-        run = self.find(hop, class_id)
-        if run is None or run.cause is None:
+        streak = self.find(hop, class_id)
+        if streak is None or streak.cause is None:
             return False
-        return run.cause.reading.about is About.ACCOUNT or Report(relay, hop, class_id) in self._reported
+        return streak.cause.reading.about is About.ACCOUNT or ReportedSuspension(relay, hop, class_id) in self._reported
 
-    def weigh(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Evidence:
+    def weigh(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> OtherMail:
         """Return what other mail shows about a refusal."""
         class_id = group_class(class_id)
         record = self._records.get((hop, class_id))
-        return record.weigh(refusal, now) if record is not None else Evidence(age_s=now - refusal.first_at)
+        return record.weigh(refusal, now) if record is not None else OtherMail(age_s=now - refusal.first_at)
 
     def get_record(self, hop: Hop, class_id: str) -> ExitRecord | None:
-        """Return the runs of an exit for a class, or None if it has refused no such mail."""
+        """Return the streaks of an exit for a class, or None if it has refused no such mail."""
         return self._records.get((hop, group_class(class_id)))
 
     def records(self) -> Iterator[tuple[Hop, str, ExitRecord]]:
@@ -216,13 +217,13 @@ class Suspensions:
         class_id = group_class(class_id)
         self._blocks.note_begin(hop, mail.domains, now)
         self._note_avoided(hop, class_id, mail)
-        for of_domain in self._list_runs(hop, class_id, mail.domains):
+        for of_domain in self._list_streaks(hop, class_id, mail.domains):
             if of_domain.pause.is_over(now):
                 self._records[hop, class_id].begin_trial(of_domain, now, turn_s)
-        run = self.find(hop, class_id, mail.sender)
-        if run is None or not run.pause.is_over(now):
+        streak = self.find(hop, class_id, mail.sender)
+        if streak is None or not streak.pause.is_over(now):
             return NO_CHANGES
-        self._records[hop, class_id].begin_trial(run, now, turn_s)
+        self._records[hop, class_id].begin_trial(streak, now, turn_s)
         if not self.refuses(hop, class_id):
             self._watched_until[class_id] = now + WATCH_S
             return NO_CHANGES
@@ -232,8 +233,8 @@ class Suspensions:
 
     def begin_repeat(self, hop: Hop, class_id: str, sender: str, now: float) -> None:
         """Record that a refused message is sent to a hop again, and double the pause before the next such repeat."""
-        if (run := self.find(hop, class_id, sender)) is not None and run.repeat_pause.is_over(now):
-            run.repeat_pause.double(now, TRIAL_FIRST_S, TRIAL_MAX_S)
+        if (streak := self.find(hop, class_id, sender)) is not None and streak.repeat_pause.is_over(now):
+            streak.repeat_pause.double(now, TRIAL_FIRST_S, TRIAL_MAX_S)
 
     def _note_avoided(self, chosen: Hop, class_id: str, mail: Addressing) -> None:
         """Charge a message to its sender's allowance at each bypassed exit that may have refused that sender as spam.
@@ -241,8 +242,8 @@ class Suspensions:
         The allowance limits how much possible spam moves to other providers.
         """
         for hop in self._refusing_exits.get(class_id, ()):
-            run = self.find(hop, class_id, mail.sender)
-            if hop != chosen and run is not None and run.may_be_spam:
+            streak = self.find(hop, class_id, mail.sender)
+            if hop != chosen and streak is not None and streak.may_be_spam:
                 self.allowances.spend(hop, mail.sender, mail.message)
 
     def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
@@ -254,7 +255,7 @@ class Suspensions:
     def note_refused(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that an exit has refused a message, and return the changes if that begins or ends a suspension.
 
-        A run is a series of consecutive refusals: `record.all` of all mail, or one of a single sender.
+        A streak is a series of consecutive refusals: `record.all` of all mail, or one of a single sender.
         """
         class_id = group_class(class_id)
         record = self._open_record(hop, class_id)
@@ -267,33 +268,33 @@ class Suspensions:
         if refusal.domain and (others := self._list_records(refusal.refused_by, class_id)):
             for agreeing in (record, *others.values()):
                 agreeing.note_same_opinion(refusal.domain)
-        run = record.find_suspension(refusal.sender)
-        if run is None:
+        streak = record.find_suspension(refusal.sender)
+        if streak is None:
             return NO_CHANGES
-        if run is not record.all:
+        if streak is not record.all:
             self._watched_until[class_id] = now + WATCH_S
-        if run is earlier:
+        if streak is earlier:
             # The suspension is not new. But a node advertises its cause only once it has been refused itself.
             return NO_CHANGES if record.all.is_first_hand == was_first_hand else RoutingChanges(links_changed=True)
         change = RefusalChange(hop, class_id, refusal.reply, refusing=True, about=refusal.reading.about)
-        if run is not record.all:
+        if streak is not record.all:
             return RoutingChanges(refusals=(replace(change, sender=refusal.sender or NULL_SENDER),))
-        # The first messages of a run of unexplained refusals have stayed with this exit, and may use another one now.
-        readings = [item.reading for item in run.refused.values()]
+        # The first messages of a streak of unexplained refusals have stayed with this exit, and may use another now.
+        readings = [item.reading for item in streak.refused.values()]
         has_kept_mail = any(reading.about is About.UNKNOWN and reading.permanent for reading in readings)
         return self._suspend_for_everybody(change, wake=has_kept_mail)
 
-    def _end_for_verdict(self, hop: Hop, class_id: str, run: Run, sender: str, now: float) -> RoutingChanges:
+    def _end_for_verdict(self, hop: Hop, class_id: str, streak: Streak, sender: str, now: float) -> RoutingChanges:
         """End a suspension that was for the form of messages, because the exit has now refused one for its content.
 
-        Otherwise spam would bypass this exit's filter and go to other providers. `run` has the suspension's refusals.
+        Otherwise spam would bypass this exit's filter and go to other providers.
         """
         record = self._records[hop, class_id]
-        if run is record.all:
+        if streak is record.all:
             changes = self._resume_for_everybody(hop, class_id, now)
         else:
-            changes = _report_end(hop, class_id, run, now, sender or NULL_SENDER)
-        run.release()
+            changes = _report_end(hop, class_id, streak, now, sender or NULL_SENDER)
+        streak.release()
         return changes
 
     def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
@@ -307,17 +308,17 @@ class Suspensions:
         record = self._records.get((hop, class_id))
         if record is None:
             return NO_CHANGES
-        run = record.find_suspension(mail.sender)
-        if run is record.all:
+        streak = record.find_suspension(mail.sender)
+        if streak is record.all:
             changes = self._resume_for_everybody(hop, class_id, now)
-        elif run is not None:
-            changes = _report_end(hop, class_id, run, now, mail.sender or NULL_SENDER)
+        elif streak is not None:
+            changes = _report_end(hop, class_id, streak, now, mail.sender or NULL_SENDER)
         elif record.all.is_long and now - record.all.since >= WAKE_AFTER_S:
             changes = RoutingChanges(recovered=(hop,))
         else:
             changes = NO_CHANGES
         for domain in mail.domains:
-            for of_domain in self._list_runs(hop, class_id, [domain]):
+            for of_domain in self._list_streaks(hop, class_id, [domain]):
                 ended = _report_end(hop, class_id, of_domain, now, domain=domain)
                 changes = replace(changes, refusals=(*changes.refusals, *ended.refusals))
         record.note_accepted(mail.sender, began, mail.domains)
@@ -375,13 +376,13 @@ class Suspensions:
         return RoutingChanges(refusals=(change,), woken=woken, routes_changed=True, links_changed=True)
 
     def _resume_for_everybody(self, hop: Hop, class_id: str, now: float) -> RoutingChanges:
-        """Put a suspended exit back into a class's routes. The caller must clear its refusals (`Run.release`)."""
+        """Put a suspended exit back into a class's routes. The caller must clear its refusals (`Streak.release`)."""
         del self._phases[class_id][hop]
         if not self._phases[class_id]:
             del self._phases[class_id]
         record = self._records[hop, class_id]
         # Mail that was deferred for the suspension of a single sender must be retried too.
-        if any(run.kept_mail for _, run in record.list_sender_runs()):
+        if any(streak.kept_mail for _, streak in record.list_sender_streaks()):
             record.all.kept_mail = True
         end = _report_end(hop, class_id, record.all, now)
         return replace(end, woken=(), recovered=(hop,) if end.woken else (), routes_changed=True, links_changed=True)
@@ -414,7 +415,7 @@ class Suspensions:
     def _end_watches(self, now: float) -> None:
         for class_id in [class_id for class_id, until in self._watched_until.items() if now >= until]:
             records = self._list_records(self._refusing_exits.get(class_id, ()), class_id).values()
-            if any(run.cause is not None for record in records for run in record.domains.values()):
+            if any(streak.cause is not None for record in records for streak in record.domains.values()):
                 self._watched_until[class_id] = now + WATCH_S
             else:
                 del self._watched_until[class_id]
@@ -427,12 +428,12 @@ class Suspensions:
         """
         woken: set[str] = set()
         for (hop, class_id), record in list(self._records.items()):
-            runs = (record.all, *(run for _, run in record.list_sender_runs()))
-            is_suspended = any(run.cause is not None for run in runs)
+            streaks = (record.all, *(streak for _, streak in record.list_sender_streaks()))
+            is_suspended = any(streak.cause is not None for streak in streaks)
             if is_suspended or record.all.refused or record.all.is_long:
                 woken.add(class_id)
-            for run in runs:
-                run.release()
+            for streak in streaks:
+                streak.release()
             record.domains.clear()
             record.doubts.clear()
             record.crowd.end_pauses()
@@ -456,9 +457,9 @@ class Suspensions:
             has_other_exit = not {hop.id for hop in suspended}.issuperset(exits_of.get(class_id, ()))
             for hop, phase in phases.items():
                 if hop.id in advertised:
-                    run = self._records[hop, class_id].all
-                    hide = phase is not Phase.ADVERTISED and (run.closes_last_exit or has_other_exit)
-                    advertised[hop.id] = _mark_suspended(advertised[hop.id], class_id, run, hide=hide)
+                    streak = self._records[hop, class_id].all
+                    hide = phase is not Phase.ADVERTISED and (streak.closes_last_exit or has_other_exit)
+                    advertised[hop.id] = _mark_suspended(advertised[hop.id], class_id, streak, hide=hide)
         return tuple(advertised.values())
 
     def note_closures(self, closures: Iterable[Closure], class_id: str, now: float) -> None:
@@ -494,24 +495,24 @@ class Suspensions:
             if is_new and is_our_host and refusal.about == About.ACCOUNT:
                 changes.append(self._adopt(report.hop, refusal, now))
         for report in sorted(before.keys() - self._reported.keys()):
-            run = self.find(report.hop, report.class_id)
-            if run is None:
+            streak = self.find(report.hop, report.class_id)
+            if streak is None:
                 continue
-            if run.is_first_hand:
-                run.pause.end(now)
+            if streak.is_first_hand:
+                streak.pause.end(now)
             else:
                 changes.append(self._resume_for_everybody(report.hop, report.class_id, now))
-                run.release()
+                streak.release()
         return changes
 
     def _adopt(self, hop: Hop, reported: ClassRefusal, now: float) -> RoutingChanges:
         """Suspend an exit because another node reports that it refuses the account."""
-        run = self._open_record(hop, reported.class_id).all
+        streak = self._open_record(hop, reported.class_id).all
         reading = Reading(About.ACCOUNT, Stage.MAIL, matched="reported by another node")
         refusal = Refusal(message="", sender="", reading=reading, reply=reported.reply, first_at=now)
-        run.suspend(refusal, now, REPORTED_PAUSE_S)
-        run.since = now
-        run.seen_at = now
+        streak.suspend(refusal, now, REPORTED_PAUSE_S)
+        streak.since = now
+        streak.seen_at = now
         change = RefusalChange(hop, reported.class_id, reported.reply, refusing=True, about=About.ACCOUNT)
         return self._suspend_for_everybody(change)
 
@@ -530,41 +531,43 @@ def _suspend_domains(
     """
     changes = []
     for domain in domains:
-        run = record.note_other_opinion(domain, now)
-        if run is None or run.cause is None:
+        streak = record.note_other_opinion(domain, now)
+        if streak is None or streak.cause is None:
             continue
-        about = run.cause.reading.about
-        changes.append(RefusalChange(hop, class_id, run.cause.reply, refusing=True, about=about, domain=domain))
+        about = streak.cause.reading.about
+        changes.append(RefusalChange(hop, class_id, streak.cause.reply, refusing=True, about=about, domain=domain))
         for sender, of_sender in record.list_explained_senders(domain).items():
             changes += _report_end(hop, class_id, of_sender, now, sender or NULL_SENDER).refusals
             of_sender.release()
     return changes
 
 
-def _report_end(hop: Hop, class_id: str, run: Run, now: float, sender: str = "", domain: str = "") -> RoutingChanges:
+def _report_end(
+    hop: Hop, class_id: str, streak: Streak, now: float, sender: str = "", domain: str = ""
+) -> RoutingChanges:
     """Return the changes that announce the end of a suspension, and wake the mail that has waited for it."""
-    assert run.cause is not None
-    lasted_s = now - run.since
-    about = run.cause.reading.about
-    change = RefusalChange(hop, class_id, run.cause.reply, False, lasted_s, about, sender, domain)
-    woken = (class_id,) if run.kept_mail or lasted_s >= WAKE_AFTER_S else ()
+    assert streak.cause is not None
+    lasted_s = now - streak.since
+    about = streak.cause.reading.about
+    change = RefusalChange(hop, class_id, streak.cause.reply, False, lasted_s, about, sender, domain)
+    woken = (class_id,) if streak.kept_mail or lasted_s >= WAKE_AFTER_S else ()
     return RoutingChanges(refusals=(change,), woken=woken)
 
 
-def _mark_suspended(link: LinkState, class_id: str, run: Run, *, hide: bool) -> LinkState:
+def _mark_suspended(link: LinkState, class_id: str, streak: Streak, *, hide: bool) -> LinkState:
     """Return a link for gossip that shows its exit's suspension for a class. With `hide`, the class is removed.
 
     The refusal behind the suspension is added only if this node got it itself, so that nodes do not echo each other.
     """
     if hide:
         link = replace(link, classes=tuple(name for name in link.classes if name != class_id))
-    if run.cause is not None and run.is_first_hand:
-        refusal = ClassRefusal.build(class_id, run.cause.reading.about, run.cause.reply)
+    if streak.cause is not None and streak.is_first_hand:
+        refusal = ClassRefusal.build(class_id, streak.cause.reading.about, streak.cause.reply)
         link = replace(link, refusals=(*link.refusals, refusal)[:REFUSALS_MAX])
     return link
 
 
-def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[Report, ClassRefusal]]:
+def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[ReportedSuspension, ClassRefusal]]:
     """Yield the suspensions that other nodes advertise, except those of nodes that have left."""
     for node in others:
         if node.info.left:
@@ -572,4 +575,7 @@ def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[Report, ClassR
         for link in node.links:
             for refusal in link.refusals:
                 class_id = group_class(refusal.class_id)
-                yield Report(node.node_id, Hop.parse(link.hop), class_id), replace(refusal, class_id=class_id)
+                yield (
+                    ReportedSuspension(node.node_id, Hop.parse(link.hop), class_id),
+                    replace(refusal, class_id=class_id),
+                )

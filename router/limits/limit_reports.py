@@ -19,7 +19,7 @@ SILENT_PER_MEMBER_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class LimitReport:
     """What another node has last advertised about its exits and limits."""
 
     exits: frozenset[str]
@@ -123,12 +123,12 @@ class LimitReports:
         return hop_ids
 
     @cached_property
-    def _reports(self) -> dict[str, Report]:
+    def _reports(self) -> dict[str, LimitReport]:
         """What the other nodes have advertised, by node id."""
         valid_s = SILENT_S + SILENT_PER_MEMBER_S * len(self.snapshot.nodes)
         away = frozenset(self.snapshot.away)
         return {
-            node.node_id: Report(
+            node.node_id: LimitReport(
                 exits=frozenset(link.hop for link in node.links),
                 accounts=frozenset(node.info.accounts),
                 uses={use.key: use for use in node.load.limits},

@@ -25,7 +25,7 @@ def describe_fault(link: MeasuredLink) -> str:
         return _describe_sessions(breaker.failed_as, _COUNT.sub("", breaker.fault))
     if link.hangs.is_ejected or link.is_silent:
         return describe_hang(link.hangs.step)
-    if link.limiter is not None and link.limiter.is_used_up:
+    if link.limiter is not None and link.limiter.is_quota_spent:
         lacks = (quota.explain_lack() for quota in link.limiter.quotas if quota.is_used_up())
         return f"is at its limit: {next(lacks, link.limiter.reply)}"
     return ""

@@ -19,7 +19,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from router.refusals.table import Step
+from router.refusals.table import Treatment
 
 WAIT_MAX_S = 3600.0
 """The longest wait for a costlier exit. With a higher value, the sender learns later of a message that nobody takes."""
@@ -56,7 +56,7 @@ def add_objection(earlier: Sequence[Objection], new: Objection) -> tuple[Objecti
 
 
 def compute_wait_left_s(objections: Sequence[Objection], age_s: float) -> float:
-    """Return for how much longer a message of this age waits for costlier exits; infinity if no such wait runs."""
+    """Return for how much longer a message of this age waits for costlier exits; infinity if no such wait streaks."""
     left_s = objections[0].age_s + WAIT_MAX_S - age_s if objections else 0.0
     return left_s if left_s > 0 else math.inf
 
@@ -83,14 +83,14 @@ def list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], ag
     return awaited | {objection.hop_id for objection in doubted if not objection.is_final}
 
 
-def choose_step(alone: Step, hop_id: str, awaited: set[str], *, alternative: bool) -> Step:
+def choose_step(alone: Treatment, hop_id: str, awaited: set[str], *, alternative: bool) -> Treatment:
     """Decide what happens to a message after a 5yz refusal that other hosts may not share.
 
     `alone` is what would happen if this host had the last word. `awaited` are the exits that might still accept the
     message, and `alternative` says whether one is available now.
     """
     if not awaited:
-        return Step.BOUNCE
-    if awaited == {hop_id} or alone not in (Step.BOUNCE, Step.STAY):
+        return Treatment.BOUNCE
+    if awaited == {hop_id} or alone not in (Treatment.BOUNCE, Treatment.STAY):
         return alone
-    return Step.ELSEWHERE if alternative else Step.WAIT
+    return Treatment.ELSEWHERE if alternative else Treatment.WAIT

@@ -1,7 +1,7 @@
 """Says in one table what happens to a message that a smart host has refused.
 
 The table starts from what the reply is about (`router.reading`). A reading can be wrong, and a bounce cannot be undone,
-so most rows also ask what the host has done with other mail (`Evidence`). If the reply speaks only for its host,
+so most rows also ask what the host has done with other mail (`OtherMail`). If the reply speaks only for its host,
 `router.refusals.objections` has the last word.
 """
 
@@ -22,7 +22,7 @@ MAY_MEAN_DOMAIN = frozenset({About.RECIPIENT, About.UNKNOWN})
 """The readings of a reply to RCPT that a host may give for every address of a domain that another host can reach."""
 
 
-class Step(enum.Enum):
+class Treatment(enum.Enum):
     """What happens to a refused message."""
 
     BOUNCE = enum.auto()
@@ -40,7 +40,7 @@ class Step(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class OtherMail:
     """What other mail shows about a refusal. The default is a first refusal with nothing to compare."""
 
     takes_nothing: bool = False
@@ -66,7 +66,7 @@ class Situation:
     """A refusal with its circumstances. The methods are the conditions of the table, and `decide` has the fields."""
 
     reading: Reading
-    evidence: Evidence
+    evidence: OtherMail
     alternative: bool
     observed: bool
     client_waits: bool
@@ -169,7 +169,7 @@ class Row:
 
     about: Collection[About]
     condition: Callable[[Situation], bool]
-    step: Step
+    step: Treatment
 
 
 ANYTHING = frozenset(About)
@@ -177,53 +177,53 @@ SENDER_OR_UNKNOWN = frozenset({About.SENDER, About.UNKNOWN})
 
 TABLE = (
     # The host limits the rate or the connections.
-    Row(ABOUT_A_LIMIT, Situation.is_beyond_limiter, Step.WAIT),
-    Row(ABOUT_A_LIMIT, Situation.always, Step.THROTTLE),
+    Row(ABOUT_A_LIMIT, Situation.is_beyond_limiter, Treatment.WAIT),
+    Row(ABOUT_A_LIMIT, Situation.always, Treatment.THROTTLE),
     # A mail store speaks for its recipients.
-    Row(ANYTHING, Situation.is_final_5yz, Step.BOUNCE),
-    Row(ANYTHING, Situation.is_final, Step.WAIT),
+    Row(ANYTHING, Situation.is_final_5yz, Treatment.BOUNCE),
+    Row(ANYTHING, Situation.is_final, Treatment.WAIT),
     # The host may be unable to reach the recipient's domain.
-    Row(MAY_MEAN_DOMAIN, Situation.needs_second_opinion, Step.ELSEWHERE),
+    Row(MAY_MEAN_DOMAIN, Situation.needs_second_opinion, Treatment.ELSEWHERE),
     # The host blames the recipient, the content or the size.
-    Row({About.SIZE}, Situation.fits_elsewhere, Step.ELSEWHERE),
-    Row(ABOUT_THE_MESSAGE, Situation.is_message_at_fault, Step.BOUNCE),
-    Row(ABOUT_THE_MESSAGE, Situation.always, Step.STAY),
+    Row({About.SIZE}, Situation.fits_elsewhere, Treatment.ELSEWHERE),
+    Row(ABOUT_THE_MESSAGE, Situation.is_message_at_fault, Treatment.BOUNCE),
+    Row(ABOUT_THE_MESSAGE, Situation.always, Treatment.STAY),
     # The host blames our account, our address or itself.
-    Row(ABOUT_THE_EXIT, Situation.has_alternative, Step.ELSEWHERE),
-    Row(ABOUT_THE_EXIT, Situation.is_exit_cleared, Step.BOUNCE),
-    Row(ABOUT_THE_EXIT, Situation.may_be_cleared_soon, Step.OBSERVE),
-    Row(ABOUT_THE_EXIT, Situation.always, Step.WAIT),
+    Row(ABOUT_THE_EXIT, Situation.has_alternative, Treatment.ELSEWHERE),
+    Row(ABOUT_THE_EXIT, Situation.is_exit_cleared, Treatment.BOUNCE),
+    Row(ABOUT_THE_EXIT, Situation.may_be_cleared_soon, Treatment.OBSERVE),
+    Row(ABOUT_THE_EXIT, Situation.always, Treatment.WAIT),
     # The host blames the sender, or does not say why it refuses.
-    Row(SENDER_OR_UNKNOWN, Situation.is_proven, Step.BOUNCE),
-    Row({About.UNKNOWN}, Situation.needs_look_before_move, Step.OBSERVE),
-    Row(SENDER_OR_UNKNOWN, Situation.can_move, Step.ELSEWHERE),
-    Row(SENDER_OR_UNKNOWN, Situation.is_doubt_over, Step.BOUNCE),
-    Row(SENDER_OR_UNKNOWN, Situation.must_stay, Step.STAY),
-    Row(SENDER_OR_UNKNOWN, Situation.always, Step.WAIT),
+    Row(SENDER_OR_UNKNOWN, Situation.is_proven, Treatment.BOUNCE),
+    Row({About.UNKNOWN}, Situation.needs_look_before_move, Treatment.OBSERVE),
+    Row(SENDER_OR_UNKNOWN, Situation.can_move, Treatment.ELSEWHERE),
+    Row(SENDER_OR_UNKNOWN, Situation.is_doubt_over, Treatment.BOUNCE),
+    Row(SENDER_OR_UNKNOWN, Situation.must_stay, Treatment.STAY),
+    Row(SENDER_OR_UNKNOWN, Situation.always, Treatment.WAIT),
 )
 """What follows from a refusal. The first row that applies decides."""
 
 
 def decide(
     reading: Reading,
-    evidence: Evidence,
+    evidence: OtherMail,
     *,
     alternative: bool,
     observed: bool = False,
     client_waits: bool = False,
     repeated: bool = False,
-) -> Step:
+) -> Treatment:
     """Decide what happens to a message that a smart host or an LMTP server has refused.
 
     `alternative` is True if another exit could take the message now. `observed` is True when the refusal is considered
-    again after `Step.OBSERVE`. `client_waits` is True if the refusal can still be passed to a client whose sender may
-    be forged, which is better than a bounce later. `repeated` is True if the host has refused the last attempt too.
+    again after `Treatment.OBSERVE`. `client_waits` is True if the refusal can still be passed to a client whose sender
+    may be forged, which is better than a bounce later. `repeated` is True if the host has refused the last attempt too.
     """
     situation = Situation(reading, evidence, alternative, observed, client_waits, repeated)
     return next(row.step for row in TABLE if reading.about in row.about and row.condition(situation))
 
 
-def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 0.0) -> Step:
+def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 0.0) -> Treatment:
     """Decide what happens to a message that an MX host has refused.
 
     An MX host speaks for the recipient, so its reply is taken as it is, unless it names a limit or blames this node's
@@ -231,12 +231,12 @@ def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 
     `age_s` is the time since the message first got a 5yz reply that blamed the address.
     """
     if reading.about in ABOUT_A_LIMIT:
-        return decide(reading, Evidence(), alternative=False)
+        return decide(reading, OtherMail(), alternative=False)
     if not blames_address(reading):
-        return Step.BOUNCE if reading.permanent else Step.WAIT
+        return Treatment.BOUNCE if reading.permanent else Treatment.WAIT
     if alternative:
-        return Step.ELSEWHERE
-    return Step.BOUNCE if reading.permanent and age_s >= DOUBT_S else Step.WAIT
+        return Treatment.ELSEWHERE
+    return Treatment.BOUNCE if reading.permanent and age_s >= DOUBT_S else Treatment.WAIT
 
 
 def is_final_word(reading: Reading) -> bool:

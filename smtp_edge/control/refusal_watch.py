@@ -1,8 +1,8 @@
-"""Restores the runs of refusals from the queue when the node starts, and describes them for its findings.
+"""Restores the streaks of refusals from the queue when the node starts, and describes them for its findings.
 
 An exit that is suspended for everybody is a fact of its route. This module describes the rest: suspensions for senders
-and domains, runs that suspend nothing, refusals that no mail has tested since, and the `[[reply]]` entry that would
-explain a run of unknown replies.
+and domains, streaks that suspend nothing, refusals that no mail has tested since, and the `[[reply]]` entry that would
+explain a streak of unknown replies.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import structlog
 
 from router.decision import Hop, HopState
-from router.explain.conditions import Conditions
+from router.explain.conditions import HopConditions
 from router.health.deferred_senders import DeferredSender, DeferredSenders
 from router.health.evidence import Evidence, Proof, Scope, Standing
-from router.health.streaks import Run
+from router.health.streaks import Streak
 from router.reading import About
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
@@ -38,10 +38,10 @@ NAMES_SHOWN_MAX = 3
 
 
 async def restore_refusals(context: Context) -> None:
-    """Tell the router of the waiting deliveries that were refused as part of a run."""
+    """Tell the router of the waiting deliveries that were refused as part of a streak."""
     try:
         await _restore(context)
-    except StoreError as error:  # the runs are rebuilt by the retries
+    except StoreError as error:  # the streaks are rebuilt by the retries
         # Event queue.search_failed: The node's own search for waiting mail has failed.
         log.error("queue.search_failed", reason=str(error))
 
@@ -72,13 +72,13 @@ async def _restore(context: Context) -> None:
                 context.observer.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
 
 
-def find_problems(conditions: Conditions, now: float) -> Iterator[Finding]:
-    """Yield a warning for each run of refusals that an operator should look at, and a note for each untested one."""
+def find_problems(conditions: HopConditions, now: float) -> Iterator[Finding]:
+    """Yield a warning for each streak of refusals that an operator should look at, and a note for each untested one."""
     evidence = conditions.evidence
     yield from _describe_untested(evidence, now)
     for hop, class_id, record in conditions.suspensions.records():
-        run = record.all
-        if run.cause is not None:
+        streak = record.all
+        if streak.cause is not None:
             continue
         yield from _describe_domains(hop, _select_holding(evidence, Proof(hop, Scope.DOMAIN, class_id), record.domains))
         senders = _select_holding(evidence, Proof(hop, Scope.SENDER, class_id), record.senders)
@@ -89,10 +89,10 @@ def find_problems(conditions: Conditions, now: float) -> Iterator[Finding]:
             _, own = held[-1]
             text = f"{hop.name} refuses mail from {names}: {own.cause}"
             yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
-        elif run.is_long and run.refused and _holds(evidence, Proof(hop, Scope.CLASS, class_id), run):
-            last = next(reversed(run.refused.values()))
+        elif streak.is_long and streak.refused and _holds(evidence, Proof(hop, Scope.CLASS, class_id), streak):
+            last = next(reversed(streak.refused.values()))
             text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
-            yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(run))
+            yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(streak))
 
 
 def find_paced_senders(senders: DeferredSenders, waiting_classes: Collection[str]) -> Iterator[Finding]:
@@ -112,21 +112,25 @@ def _join_names(names: Sequence[str]) -> str:
     return ", ".join(names[-NAMES_SHOWN_MAX:]) + more
 
 
-def _name_sender(name: str, run: Run) -> str:
-    """Name the sender of a run by an address that was refused, because `name` may lack its tag."""
-    address = run.cause.sender if run.cause is not None else name
+def _name_sender(name: str, streak: Streak) -> str:
+    """Name the sender of a streak by an address that was refused, because `name` may lack its tag."""
+    address = streak.cause.sender if streak.cause is not None else name
     if address and address.lower() != name.lower():
         return f"addresses such as {address}"
     return name or "<>"
 
 
-def _holds(evidence: Evidence, proof: Proof, run: Run) -> bool:
-    return evidence.get_standing(proof, HopState.REFUSING, run.seen_at).holds
+def _holds(evidence: Evidence, proof: Proof, streak: Streak) -> bool:
+    return evidence.get_standing(proof, HopState.REFUSING, streak.seen_at).holds
 
 
-def _select_holding(evidence: Evidence, proof: Proof, runs: Mapping[str, Run]) -> dict[str, Run]:
-    """Return those runs of senders or domains that suspend the exit, and still hold."""
-    return {name: run for name, run in runs.items() if run.cause and _holds(evidence, proof._replace(name=name), run)}
+def _select_holding(evidence: Evidence, proof: Proof, streaks: Mapping[str, Streak]) -> dict[str, Streak]:
+    """Return those streaks of senders or domains that suspend the exit, and still hold."""
+    return {
+        name: streak
+        for name, streak in streaks.items()
+        if streak.cause and _holds(evidence, proof._replace(name=name), streak)
+    }
 
 
 def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
@@ -140,21 +144,21 @@ def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
             yield Finding(Cause.EXIT_UNTESTED, name, NOTE, tidy_line(f"{text}: {trouble.reason}"))
 
 
-def _is_lasting(run: Run) -> bool:
-    return run.firm or run.is_for_form
+def _is_lasting(streak: Streak) -> bool:
+    return streak.firm or streak.is_for_form
 
 
-def _describe_domains(hop: Hop, runs: Mapping[str, Run]) -> Iterator[Finding]:
-    """Yield a warning if an exit is suspended for some domains, whose runs these are."""
-    if runs:
-        names = list(runs)
+def _describe_domains(hop: Hop, streaks: Mapping[str, Streak]) -> Iterator[Finding]:
+    """Yield a warning if an exit is suspended for some domains, whose streaks these are."""
+    if streaks:
+        names = list(streaks)
         text = f"{hop.name} refuses mail for {_join_names(names)}, which another host accepts"
-        yield Finding(Cause.DOMAIN_REFUSED, hop.name, WARNING, tidy_line(f"{text}: {runs[names[-1]].cause}"))
+        yield Finding(Cause.DOMAIN_REFUSED, hop.name, WARNING, tidy_line(f"{text}: {streaks[names[-1]].cause}"))
 
 
-def advise(run: Run) -> str:
-    """Return the `[[reply]]` entry to paste if the last reply of a run was not understood, or an empty string."""
-    last = next(reversed(run.refused.values()), None)
+def advise(streak: Streak) -> str:
+    """Return the `[[reply]]` entry to paste if the last reply of a streak was not understood, or an empty string."""
+    last = next(reversed(streak.refused.values()), None)
     if last is None or last.reading.about is not About.UNKNOWN:
         return ""
     entry = suggest_entry(last.reply)

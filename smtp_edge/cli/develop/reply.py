@@ -11,17 +11,17 @@ from typing import Any
 import click
 
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage, blames_address
-from router.refusals.table import Evidence, Step, decide, decide_at_mx
+from router.refusals.table import OtherMail, Treatment, decide, decide_at_mx
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, FILE, fail, load_for_reading
 from smtp_edge.cli.shared.tables import duration, pairs
 
 STEPS = {
-    Step.BOUNCE: "bounces",
-    Step.STAY: "waits, and is retried only at this host",
-    Step.WAIT: "waits, and is retried",
-    Step.ELSEWHERE: "goes to another smart host at once",
-    Step.OBSERVE: "goes to another smart host after 3 s, unless the host accepts other mail",
-    Step.THROTTLE: "waits until the node has slowed down; it never bounces for this",
+    Treatment.BOUNCE: "bounces",
+    Treatment.STAY: "waits, and is retried only at this host",
+    Treatment.WAIT: "waits, and is retried",
+    Treatment.ELSEWHERE: "goes to another smart host at once",
+    Treatment.OBSERVE: "goes to another smart host after 3 s, unless the host accepts other mail",
+    Treatment.THROTTLE: "waits until the node has slowed down; it never bounces for this",
 }
 CONSEQUENCES = {
     About.SENDER: "is suspended for this sender after 2 such messages in a row",
@@ -119,13 +119,13 @@ def _describe(reading: Reading, code: int) -> dict[str, Any]:
         message = STEPS[decide_at_mx(reading)]
         host = host if limited else "is used as before"
     else:
-        first, alone = (decide(reading, Evidence(), alternative=other) for other in (True, False))
+        first, alone = (decide(reading, OtherMail(), alternative=other) for other in (True, False))
         message = STEPS[first] if first is alone else f"{STEPS[first]}; if there is none, it {STEPS[alone]}"
-        if reading.is_objection and first is not Step.OBSERVE:
+        if reading.is_objection and first is not Treatment.OBSERVE:
             message = f"is offered to its other smart hosts; if none takes it, it {STEPS[alone]}"
         elif about is About.SIZE:
             message = message.replace("another smart host", "a smart host with a higher known size limit")
-        if alone is Step.BOUNCE:
+        if alone is Treatment.BOUNCE:
             message += ", unless it is at least the third in a row that the host refuses"
         elif reading.permanent and about in (About.UNKNOWN, About.SENDER):
             message += "; it bounces if it is refused again after other mail of its sender was accepted"

@@ -3,7 +3,7 @@
 from router.health.doubt import Repeat
 from router.health.streaks import ExitRecord, Refusal
 from router.reading import About, Reading, Stage
-from router.refusals.table import Step, decide
+from router.refusals.table import Treatment, decide
 
 UNKNOWN = Reading(About.UNKNOWN, Stage.DOT, permanent=True)
 SENDER = "shop@example.org"
@@ -16,7 +16,7 @@ def build_refusal(number, first_at, now):
 def bounces(record, number, now, first_at=0.0):
     refusal = build_refusal(number, first_at, now)
     record.note_refused(refusal, now)
-    return decide(UNKNOWN, record.weigh(refusal, now), alternative=False) is Step.BOUNCE
+    return decide(UNKNOWN, record.weigh(refusal, now), alternative=False) is Treatment.BOUNCE
 
 
 def refuse_batch(count):

@@ -290,7 +290,7 @@ def test_a_pause_does_not_count_as_long_if_the_host_has_taken_mail_from_the_sole
     limiter.end(Ending.RATE, began=0.0, now=0.0)
     limiter.rate.note_open_elsewhere(now=65.0)
     limiter.end(Ending.RATE, began=130.0, now=130.0)
-    assert not limiter.is_used_up
+    assert not limiter.is_quota_spent
 
 
 def test_a_configured_rate_is_used_at_once_after_a_stray_refusal() -> None:
