@@ -100,7 +100,7 @@ class Steering:
         if query.stranger or query.avoid or query.hung_at:  # such mail is no evidence, or is late already
             return False
         if link.hangs.is_ejected:
-            return link.hangs.pause.is_over(case.now)
+            return case.now >= link.hangs.get_test_at()
         if (streak := self.suspensions.find(link.hop, query.class_id, query.sender)) is not None:
             return streak.pause.is_over(case.now)
         return self._passed_counts.get(link.hop, 0) >= (URGENT_PASSED_COUNT if query.urgent else PASSED_COUNT)

@@ -7,7 +7,6 @@ A failure is shown only while `router.health.evidence` says that it holds.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
@@ -139,7 +138,7 @@ def _list_link_troubles(link: MeasuredLink, now: float) -> Iterator[Trouble]:
     deferrals = link.deferrals
     if deferrals is not None and deferrals.are_of_all_mail and now - deferrals.at < DEFERRALS_SHOWN_S:
         yield Trouble(Proof(link.hop, Scope.MAIL), HopState.REFUSING, deferrals.reply, deferrals.at)
-    if link.hangs.is_ejected or link.hangs.silent_since < math.inf:
+    if link.hangs.is_ejected or link.hangs.is_silent:
         yield _describe_hang(link, now)
 
 
@@ -165,14 +164,14 @@ def _describe_hang(link: MeasuredLink, now: float) -> Trouble:
     A session that stays silent does not renew the time of the failure, because only that session may be dead.
     """
     hangs = link.hangs
-    is_unanswered = hangs.silent_since < math.inf
-    is_long = bool(hangs.unanswered) and now - hangs.silent_since >= SILENCE_SHOWN_S
+    is_unanswered = hangs.is_silent
+    is_long = hangs.has_own_evidence and now - hangs.times.silent_since >= SILENCE_SHOWN_S
     return Trouble(
         Proof(link.hop, Scope.MAIL),
         HopState.HANGING,
         f"mail hangs at {hangs.step}",
-        failed_at=max(hangs.counted_at, hangs.silent_since) if is_unanswered else hangs.counted_at,
-        since=hangs.silent_since,
+        failed_at=max(hangs.times.counted_at, hangs.times.silent_since) if is_unanswered else hangs.times.counted_at,
+        since=hangs.times.silent_since,
         is_outage=is_long or _hangs(link, now),
         is_first_hand=is_unanswered or hangs.is_witness(now),
     )
@@ -224,7 +223,7 @@ def _hangs(link: MeasuredLink, now: float) -> bool:
     hangs = link.hangs
     if hangs.is_ejected:
         return link.is_silent or hangs.is_mute(now) or hangs.is_witness(now)
-    return link.is_silent and now - hangs.silent_since >= SILENCE_SHOWN_S
+    return link.is_silent and now - hangs.times.silent_since >= SILENCE_SHOWN_S
 
 
 def is_outdated(streak: Streak, link: MeasuredLink, now: float) -> bool:

@@ -84,7 +84,7 @@ class ExitReports:
             before = earlier[node_id].hang if node_id in earlier else None
             if report.hang != before:
                 self._follow_hang(link, before or HangReport(""), report, now)
-        is_hearsay = link.hangs.is_ejected and not link.hangs.unanswered
+        is_hearsay = link.hangs.is_ejected and not link.hangs.has_own_evidence
         if is_hearsay and not self._list_witnessed_steps(link):
             link.hangs.lose_witnesses(now)
 

@@ -3,13 +3,15 @@
 The SMTP client reports each message that a hop leaves unanswered for far longer than usual. As in Envoy's outlier
 detection, a hop that does so repeatedly is *ejected* for growing times:
 
-    a hop                                                         is
-    leaves one message unanswered                                 used as before, since the message may be the cause
-    answers it late, and the next one in time                     in order again
-    leaves a second one unanswered, here or at another node       ejected and *mute*: it gets one message at a time
-    is mute, and answers late                                     only slow: it has its window, and is tested at once
-    is ejected, and its pause is over                             tested with one message, by one of the nodes
-    answers a message in its usual time, here or at another node  in use again
+    a hop that is     and                                              becomes
+    sound             leaves a message unanswered                      doubted
+    doubted           leaves a second one, here or at another node     mute
+    mute              answers late                                     slow, and is tested at once
+    mute or slow      answers in time, here or at another node         returned
+    returned          leaves a message unanswered                      mute, with a longer pause
+    in use            has answered enough messages in time             sound
+
+A mute or slow hop is ejected. Whenever its pause is over, one of the nodes tests it with a message.
 
 `router.choice.gate` keeps mail from an ejected hop only while the mail has another one. A smart host that is mute
 between MAIL and the final dot still gets each new message at once, because the unanswered mail may be the cause.
@@ -17,8 +19,10 @@ between MAIL and the final dot still gets each new message at once, because the 
 
 from __future__ import annotations
 
+import enum
 import math
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from gossip.linkstate import HangReport
 from router.pause import Pause
@@ -53,42 +57,102 @@ FORGOTTEN_S = 600.0
 """Evidence is dropped at this age, and an ejection ends if no message has come for its test for this long."""
 
 
+class HangState(enum.Enum):
+    """How far a hop is believed to hang."""
+
+    SOUND = enum.auto()
+    DOUBTED = enum.auto()
+    """It is used as before, since the unanswered message may be the cause."""
+    MUTE = enum.auto()
+    """Mail that has no other hop tests it, one message at a time."""
+    SLOW = enum.auto()
+    """Mail that has no other hop may use its whole window. A much longer silence makes it count as mute."""
+    RETURNED = enum.auto()
+    """It is used again, and one more unanswered message ejects it."""
+
+
+EJECTED = (HangState.MUTE, HangState.SLOW)
+
+
+class HangTimes(NamedTuple):
+    """When the last events of a hang have happened, for those who compare them with a session's own times."""
+
+    silent_since: float
+    counted_at: float
+    ejected_at: float
+    returned_at: float
+    answered_began: float
+
+
 @dataclass(slots=True)
 class Hangs:
     """What real mail has shown about whether one hop hangs. All times are monotonic seconds."""
 
+    state: HangState = HangState.SOUND
     step: str = ""
-    """The step at which a message last went unanswered, in words. It is empty while nothing is held against the hop."""
-    unanswered: dict[str, bool] = field(default_factory=dict)
+    """The step at which a message last went unanswered, in words. It is empty while the hop is sound."""
+    _unanswered: dict[str, bool] = field(default_factory=dict)
     """The ids of at most `UNANSWERED_MIN` messages that have lately gone unanswered, with True if a late reply came."""
-    unanswered_at: float = -math.inf
+    _unanswered_at: float = -math.inf
     """When a message last went unanswered without a later one overtaking it. Any reply but a late test resets it."""
-    counted_at: float = -math.inf
+    _counted_at: float = -math.inf
     """When a message was last counted as unanswered, or the hop was ejected."""
-    silent_since: float = math.inf
+    _silent_since: float = math.inf
     """When the first message began that is unanswered and not overtaken, even if it is no evidence."""
-    answered_began: float = -math.inf
+    _answered_began: float = -math.inf
     """When the latest message began that the hop has answered in time, or when another node saw its hang end."""
-    timely_count: int = 0
+    _timely_count: int = 0
     """The timely replies since a message last went unanswered."""
-    late_s: float = 0.0
+    _late_s: float = 0.0
     """How long the last reply took if it was late; 0 if the hop has since been timely, or been ejected."""
-    is_ejected: bool = False
-    ejected_at: float = -math.inf
-    returned_at: float = -math.inf
+    _ejected_at: float = -math.inf
+    _returned_at: float = -math.inf
     """When the last ejection ended."""
-    changed_at: float = -math.inf
+    _changed_at: float = -math.inf
     """When the hop's latency last changed suddenly. Earlier messages cannot be judged by its new one."""
-    pause: Pause = field(default_factory=Pause)
+    _pause: Pause = field(default_factory=Pause)
     """The wait until a message that has another hop tests the ejected one."""
-    test_at: float = -math.inf
+    _test_at: float = -math.inf
     """From when a mute hop may get its next message, even one that has no other hop."""
-    test_count: int = 0
+    _test_count: int = 0
     """How many tests this node has begun. Other nodes put off their own when it grows."""
+
+    # -- the state -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_ejected(self) -> bool:
+        return self.state in EJECTED
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether a message has gone unanswered, and the hop has answered nothing since."""
+        return self._silent_since < math.inf
+
+    @property
+    def has_own_evidence(self) -> bool:
+        """Whether unanswered mail of this node counts against the hop."""
+        return bool(self._unanswered)
+
+    @property
+    def patience_s(self) -> float:
+        """For how long the hop may be silent, given that its last reply was late; otherwise 0."""
+        return LATE_FACTOR * self._late_s
 
     def is_mute(self, now: float) -> bool:
         """Return True if the hop is ejected, and no late reply suggests that it is only slow."""
-        return self.is_ejected and (not self.late_s or now - self.silent_since > LATE_FACTOR * self.late_s)
+        if self.state is HangState.SLOW:
+            return now - self._silent_since > self.patience_s
+        return self.state is HangState.MUTE
+
+    def get_test_at(self, *, is_last_exit: bool = False) -> float:
+        """Return when a message may test the ejected hop. One that has no other hop may do so sooner."""
+        return self._test_at if is_last_exit else self._pause.until
+
+    @property
+    def times(self) -> HangTimes:
+        return HangTimes(
+            self._silent_since, self._counted_at, self._ejected_at, self._returned_at, self._answered_began
+        )
 
     # -- this node's mail ----------------------------------------------------------------------------------------------
 
@@ -98,36 +162,38 @@ class Hangs:
         If the hop is already out of use for hanging (ejected), this also sets the time of its next test.
         """
         self.step = step
+        if self.state is HangState.SOUND:
+            self.state = HangState.DOUBTED
         # The hop is not silent if it has answered a later message in time.
-        if began >= self.answered_began:
-            self.silent_since = min(self.silent_since, began)
+        if began >= self._answered_began:
+            self._silent_since = min(self._silent_since, began)
         if self.is_ejected:
-            self.test_at = max(now, began + min(GAP_MAX_S, GAP_SHARE * (now - self.ejected_at)))
+            self._test_at = max(now, began + min(GAP_MAX_S, GAP_SHARE * (now - self._ejected_at)))
 
     def note_unanswered(self, message: str, began: float, reliability: float, now: float) -> None:
         """Count an unanswered message, and eject the hop (take it out of use) if this has happened repeatedly.
 
         A message is overtaken if the hop has answered a later one in time. That ejects only an unreliable hop.
         """
-        is_overtaken = self.answered_began > began
+        is_overtaken = self._answered_began > began
         # The hop's latency has changed suddenly since this message began, so the two cannot be compared.
-        if is_overtaken and began < self.changed_at:
+        if is_overtaken and began < self._changed_at:
             return
-        if not self.is_ejected and now >= self.counted_at + FORGOTTEN_S:
-            self.unanswered.clear()
-            self.pause = Pause()
-        self.counted_at = now
-        self.timely_count = 0
-        if len(self.unanswered) < UNANSWERED_MIN:
-            self.unanswered[message] = False
+        if not self.is_ejected and now >= self._counted_at + FORGOTTEN_S:
+            self.state = HangState.DOUBTED
+            self._unanswered.clear()
+            self._pause = Pause()
+        self._counted_at = now
+        self._timely_count = 0
+        if len(self._unanswered) < UNANSWERED_MIN:
+            self._unanswered[message] = False
         if not is_overtaken:
-            self.unanswered_at = now
-        has_relapsed = self.pause.length_s > 0
-        is_repeated = len(self.unanswered) >= UNANSWERED_MIN or has_relapsed
+            self._unanswered_at = now
+        is_repeated = len(self._unanswered) >= UNANSWERED_MIN or self.state is HangState.RETURNED
         if self.is_ejected:
-            self.pause.repeat(now)
+            self._pause.repeat(now)
         elif is_repeated and (not is_overtaken or reliability < RELIABILITY_MIN):
-            self.eject(now)
+            self._eject(now)
 
     def note_late(self, message: str, began: float, now: float) -> None:
         """Record that the hop has answered a message which had gone unanswered.
@@ -136,108 +202,122 @@ class Hangs:
         the hop has answered a later message in time, this one no longer counts against it.
         """
         was_mute = self.is_mute(now)
-        is_failed_test = self.is_ejected and began >= self.ejected_at and not was_mute
+        is_failed_test = self.is_ejected and began >= self._ejected_at and not was_mute
         if not is_failed_test:
-            self.unanswered_at = -math.inf
+            self._unanswered_at = -math.inf
         if was_mute:
-            self.pause.end(now)
-        self.silent_since = math.inf
-        if self.answered_began > began:
-            self.unanswered.pop(message, None)
-        elif message in self.unanswered:
-            self.unanswered[message] = True
-        if self.answered_began <= began or self.is_ejected:
-            self.late_s = now - began
+            self._pause.end(now)
+        self._silent_since = math.inf
+        if self._answered_began > began:
+            self._unanswered.pop(message, None)
+        elif message in self._unanswered:
+            self._unanswered[message] = True
+        if self._answered_began <= began or self.is_ejected:
+            self._set_late(now - began)
 
     def note_timely(self, began: float, now: float, count: int = 1) -> None:
         """Record that the hop has answered messages in its usual time, the last of which began at `began`.
 
         A hop that was suspected of hanging is used again, and after enough such replies its record is cleared.
         """
-        self.answered_began = max(self.answered_began, began)
-        if not self.step or began < self.ejected_at:
+        self._answered_began = max(self._answered_began, began)
+        if self.state is HangState.SOUND or began < self._ejected_at:
             return
-        self.acquit(now)
-        self.timely_count += count
-        self.unanswered = {message: False for message, is_late in self.unanswered.items() if not is_late}
-        if self.timely_count >= FORGIVEN_AFTER or not self.unanswered:
+        self._acquit(now)
+        self._timely_count += count
+        self._unanswered = {message: False for message, is_late in self._unanswered.items() if not is_late}
+        if self._timely_count >= FORGIVEN_AFTER or not self._unanswered:
             self.forget(now)
+
+    def note_accepted(self) -> None:
+        """Record that the hop has accepted a message, however late, which ends its silence."""
+        self._silent_since = math.inf
+
+    def note_latency_change(self, now: float) -> None:
+        """Record that the hop has suddenly become much slower or quicker."""
+        self._changed_at = now
 
     def begin_test(self, now: float) -> None:
         """Record that a message is sent to the ejected hop. It is a test if one is due."""
-        if self.pause.is_over(now):
-            self.test_count += 1
-            self.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
+        if self._pause.is_over(now):
+            self._test_count += 1
+            self._pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
 
     # -- the mail of other nodes ---------------------------------------------------------------------------------------
 
     def adopt(self, step: str, now: float) -> None:
         """Eject the hop because several nodes have seen it hang, unless it has just worked for this one."""
-        if not self.is_ejected and now - self.answered_began >= WORKING_S:
+        if not self.is_ejected and now - self._answered_began >= WORKING_S:
             self.step = self.step or step
-            self.eject(now)
+            self._eject(now)
 
     def note_answered_elsewhere(self, now: float) -> None:
         """Use the hop again because another node does. Sessions that are still silent then count as overtaken."""
-        self.answered_began = now
-        self.changed_at = now
-        self.acquit(now)
+        self._answered_began = now
+        self._changed_at = now
+        self._acquit(now)
 
     def lose_witnesses(self, now: float) -> None:
         """Test a hop at once that is out of use only on other nodes' reports, as they no longer see it hang."""
-        if not self.late_s:
-            self.late_s = now - self.ejected_at
-            self.pause.end(now)
+        if self.state is HangState.MUTE:
+            self._set_late(now - self._ejected_at)
+            self._pause.end(now)
 
     def put_off_test(self, now: float) -> None:
         """Begin the next pause, because another node is testing the hop."""
         if self.is_ejected:
-            self.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
+            self._pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
 
     def is_witness(self, now: float) -> bool:
         """Return True if this node's own mail has gone unanswered, and nothing has contradicted that since."""
-        return now - self.unanswered_at < (math.inf if self.is_ejected else WITNESS_S)
+        return now - self._unanswered_at < (math.inf if self.is_ejected else WITNESS_S)
 
     def build_report(self, now: float) -> HangReport | None:
         """Return the report for other nodes that this hop leaves mail unanswered, or None if the hop is in order."""
         if not (self.is_ejected or self.is_witness(now)):
             return None
-        is_due = self.is_ejected and self.pause.is_over(now)
-        return HangReport(self.step, self.is_witness(now), self.is_ejected, is_due, self.test_count)
+        is_due = self.is_ejected and self._pause.is_over(now)
+        return HangReport(self.step, self.is_witness(now), self.is_ejected, is_due, self._test_count)
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def make_test_due(self, now: float) -> None:
         """Let the next message test the ejected hop, because the hop may have recovered."""
-        self.pause.end(now)
-        self.test_at = min(self.test_at, now)
+        self._pause.end(now)
+        self._test_at = min(self._test_at, now)
 
-    def acquit(self, now: float) -> None:
+    def _acquit(self, now: float) -> None:
         """Use a hop again that seemed to hang. Until `forget` is called, one more hang takes it out for longer."""
         if self.is_ejected:
-            self.returned_at = now
-        self.is_ejected = False
-        self.unanswered_at = -math.inf
-        self.silent_since = math.inf
-        self.late_s = 0.0
+            self.state = HangState.RETURNED
+            self._returned_at = now
+        self._unanswered_at = -math.inf
+        self._silent_since = math.inf
+        self._late_s = 0.0
 
     def forget(self, now: float) -> None:
         """Drop all evidence against the hop."""
-        self.acquit(now)
+        self._acquit(now)
+        self.state = HangState.SOUND
         self.step = ""
-        self.unanswered.clear()
-        self.pause = Pause()
+        self._unanswered.clear()
+        self._pause = Pause()
 
     def is_outdated(self, now: float) -> bool:
         """Return True if the hop is ejected, but no mail has come to test it for `FORGOTTEN_S`."""
-        return self.is_ejected and now >= self.pause.until + FORGOTTEN_S
+        return self.is_ejected and now >= self._pause.until + FORGOTTEN_S
 
-    def eject(self, now: float) -> None:
+    def _eject(self, now: float) -> None:
         """Take a hanging hop out of use until a message tests it, after a pause that doubles each time."""
-        self.is_ejected = True
-        self.ejected_at = now
-        self.counted_at = now
-        self.test_at = now
-        self.timely_count = 0
-        self.late_s = 0.0
-        self.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
+        self.state = HangState.MUTE
+        self._ejected_at = now
+        self._counted_at = now
+        self._test_at = now
+        self._timely_count = 0
+        self._late_s = 0.0
+        self._pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
+
+    def _set_late(self, late_s: float) -> None:
+        self._late_s = late_s
+        if self.is_ejected and late_s:
+            self.state = HangState.SLOW

@@ -7,6 +7,7 @@ or `router.health.hangs` has a verdict.
 
 from __future__ import annotations
 
+import enum
 import math
 from dataclasses import dataclass
 
@@ -16,12 +17,21 @@ HOLD_S = 12.0
 """A stall holds mail back for at most this long, in which two messages in a row can turn out to be unanswered."""
 
 
+class StallState(enum.Enum):
+    """Whether the transactions of a link get replies."""
+
+    SOUND = enum.auto()
+    STALLED = enum.auto()
+    PROBED = enum.auto()
+    """It is stalled, and a probe has succeeded, so that another one would show nothing."""
+
+
 @dataclass(slots=True)
 class StallWatch:
     """Tracks for how long the transactions of one link have gone without a reply, and for how long they may."""
 
     settings: RouterSettings
-    stalled: bool = False
+    state: StallState = StallState.SOUND
     progress_at: float = 0.0
     """When the last reply arrived, or the first transaction in flight began."""
     several_since: float = 0.0
@@ -30,12 +40,14 @@ class StallWatch:
     """The total size of the messages that are being sent."""
     holds_until: float = -math.inf
     """Until when the stall holds mail back, because the messages in flight will show whether the hop hangs."""
-    answers_probes: bool = False
-    """Whether a probe has succeeded during this stall, so that another one would show nothing."""
 
     @property
     def needs_probe(self) -> bool:
-        return self.stalled and not self.answers_probes
+        return self.state is StallState.STALLED
+
+    @property
+    def answers_probes(self) -> bool:
+        return self.state is StallState.PROBED
 
     def begin(self, inflight: int, size_bytes: int, now: float) -> None:
         """Record that transactions begin while `inflight` others are under way."""
@@ -48,24 +60,23 @@ class StallWatch:
 
     def note_stall(self, now: float) -> None:
         """Record that the silence has lasted too long."""
-        if not self.stalled:
+        if self.state is StallState.SOUND:
+            self.state = StallState.STALLED
             self.holds_until = now + HOLD_S
-        self.stalled = True
 
     def note_reply(self, now: float) -> None:
         """Record that the hop has replied to a message, or that no reply is awaited any more."""
         self.progress_at = now
-        self.stalled = False
+        self.state = StallState.SOUND
         self.holds_until = -math.inf
-        self.answers_probes = False
 
     def note_probe(self, now: float, *, succeeded: bool) -> None:
         """Record the end of a probe. A stalled link (one without replies) whose probe succeeds needs no further one.
 
         In any other case, the time until the next stall begins anew.
         """
-        if succeeded and self.stalled:
-            self.answers_probes = True
+        if succeeded and self.state is not StallState.SOUND:
+            self.state = StallState.PROBED
         else:
             self.note_reply(now)
 
