@@ -14,5 +14,6 @@ They are separate because their tests differ in price and in what they prove:
     scores             a host doubles or hangs a part of its mail   some mail       less harm
 
 `suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `crowd` pace. `scores` pools the `reliability`
-that each node measures. Other nodes' findings arrive as `exit_reports` and as `hearsay`.
+that each node measures. Other nodes' findings arrive as `exit_reports` and as `hearsay`, and `witnesses` says whose
+reports count.
 """

@@ -6,12 +6,12 @@ Only mail can test an exit that hangs, so two reports of that are believed witho
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from gossip.linkstate import HangReport, LinkState, LinkStatus, NodeId, NodeRecord, TakenConnections
 from router.decision import Hop
 from router.health.hangs import UNANSWERED_MIN
-from router.limits.presence import name_machine
+from router.health.witnesses import OWN_MACHINE, Witness
 from router.links.measured_link import MeasuredLink
 
 REPORTED_DOWN = frozenset({LinkStatus.DOWN, LinkStatus.HALF_OPEN})
@@ -63,15 +63,13 @@ class ExitReports:
                     self._statuses.setdefault(report.hop, {})[node.node_id] = report.status
         return [(self._links[hop_id], before.get(hop_id, {}), after) for hop_id, after in self._statuses.items()]
 
-    def set_members(self, others: Sequence[NodeRecord], away: Collection[str], own_machine: str) -> None:
+    def set_witnesses(self, witnesses: Sequence[Witness]) -> None:
         """Record which nodes count as independent witnesses when they report that an exit hangs.
 
         The workers of another machine count as one. Those of this machine share this node's link, so each one counts.
         """
         self._witnesses = {
-            node.node_id: node.node_id if node.info.machine == own_machine else name_machine(node)
-            for node in others
-            if not (node.info.left or node.node_id in away)
+            node.node_id: node.node_id if machine == OWN_MACHINE else machine for node, machine in witnesses
         }
 
     def follow_hangs(self, link: MeasuredLink, now: float) -> None:

@@ -12,19 +12,17 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from gossip.linkstate import AttemptCounts, NodeRecord
+from gossip.linkstate import AttemptCounts
 from router.decision import Hop, HopKind
 from router.health.reliability import NO_ATTEMPTS, Tally
-from router.limits.presence import name_machine
+from router.health.witnesses import OWN_MACHINE, Witness
 from router.links.measured_link import MeasuredLink
 from router.settings import SCAN_PER_LINK_S
 
-OWN_MACHINE = ""
-"""The name under which the reports of this machine's other workers are kept."""
 REVIEW_S = 0.4
 """The shortest time between two reviews of all hosts."""
 BORROWED_MAX = 20.0
@@ -71,13 +69,10 @@ class Scores:
         self.harm_shares: dict[Hop, float] = {}
         """The share of its mail that each host harms, if it has harmed any."""
 
-    def update(self, others: Iterable[NodeRecord], away: Collection[str], own_machine: str) -> None:
-        """Replace the other members' reports. Those of absent members do not count, because they no longer age."""
+    def update(self, witnesses: Iterable[Witness]) -> None:
+        """Replace the other members' reports."""
         self._reports = {}
-        for node in others:
-            if node.info.left or node.node_id in away:
-                continue
-            machine = OWN_MACHINE if name_machine(node) == own_machine else name_machine(node)
+        for node, machine in witnesses:
             for link in node.links:
                 if (counts := link.counts) is not None:
                     report = ScoreReport(

@@ -1,0 +1,33 @@
+"""Says which other nodes' reports about a host count.
+
+A *witness* is another member that has not left and is not away. The last report of any other node no longer changes,
+so it says nothing about the present. Limits are not reports of this kind: a member that is away may still be sending,
+and keeps its part of them (`router.limits.presence`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from gossip.linkstate import NodeRecord, Snapshot
+from router.limits.presence import name_machine
+
+OWN_MACHINE = ""
+"""The name of this node's machine. Its other workers share this node's links."""
+
+
+class Witness(NamedTuple):
+    node: NodeRecord
+    machine: str
+
+
+def is_witness(node: NodeRecord, snapshot: Snapshot) -> bool:
+    return not node.info.left and node.node_id not in snapshot.away
+
+
+def list_witnesses(node_id: str, others: Iterable[NodeRecord], snapshot: Snapshot) -> list[Witness]:
+    """Return those of the `others` whose reports count for the node `node_id`, each with its machine."""
+    own = next((name_machine(node) for node in snapshot.nodes if node.node_id == node_id), None)
+    present = (node for node in others if is_witness(node, snapshot))
+    return [Witness(node, OWN_MACHINE if name_machine(node) == own else name_machine(node)) for node in present]
