@@ -18,7 +18,8 @@ from router.choice import ways
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.decision import Hop, HopState
-from router.health.evidence import Evidence, Proof, Scope
+from router.health.evidence import Evidence
+from router.health.faults import Proof, Scope
 from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Streak
 from router.health.suspensions import WAKE_AFTER_S, Suspensions
 from router.links.adjacency import Adjacency

@@ -4,6 +4,7 @@ reports        the values that are shown
 explanations   the answers to operators' questions
 candidates     the measurements of each link in a decision
 conditions     whether a next hop takes mail, and if not, why
+closed_exits   the exits that take no mail, although the router may still try them
 causes         why a delivery waits
 verdicts       why each link was or was not chosen
 whatif         the forecast of one class after failures

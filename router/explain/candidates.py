@@ -16,7 +16,7 @@ from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
 from router.explain.conditions import Condition
 from router.explain.reports import Candidate
 from router.explain.verdicts import DecidedCase, judge, leads_to
-from router.health.suspensions import Suspensions
+from router.health.suspensions import DIRECT_CLASSES
 from router.links.measured_link import MeasuredLink
 from router.sites.sites import Sites
 
@@ -38,7 +38,6 @@ class Candidates:
     decided: DecidedCase
     chooser: NextHopChooser
     backlogs: Backlogs
-    suspensions: Suspensions
     relays: Mapping[str, NodeRecord]
     """What each node has advertised, by node id."""
 
@@ -84,10 +83,9 @@ class Candidates:
 
     def _select_open(self, exits: Iterable[MeasuredLink]) -> list[MeasuredLink]:
         """Return the exits that take ordinary mail: they are usable, have quota, do not hang and are not suspended."""
-        class_id = self.decided.case.query.class_id
         usable = [link for link in exits if link.usable and not link.is_quota_spent]
         usable = [link for link in usable if not self.decided.case.is_barred(link.hop, YIELDS, *OF_HANGS)]
-        return [link for link in usable if not self.suspensions.refuses(link.hop, class_id)]
+        return [link for link in usable if link.hop not in self.decided.closed]
 
     def _build(self, link: MeasuredLink, share: float, rank_here: float | None) -> Candidate:
         """Return the routing table's entry for one link: its measurements, and why it was or was not chosen.
@@ -190,8 +188,10 @@ def add_condition(candidate: Candidate, condition: Condition, class_id: str, now
     An exit that refuses mail may still be chosen, to test it. Its reply then replaces the reason of the verdict.
     """
     reason = candidate.reason
-    if condition.suspension is not None:
-        lasted_s = now - condition.suspension.since
+    if condition.fault is not None and condition.fault.streak is not None:
+        lasted_s = now - condition.fault.streak.since
+        if condition.fault.proof.class_id != DIRECT_CLASSES:
+            class_id = condition.fault.proof.class_id
         reason = f"refuses mail of route {name_route(class_id)} for {lasted_s:.0f} s: {condition.reason}"
     elif condition.state is HopState.HANGING and candidate.verdict is not CandidateVerdict.EDGE_DOWN:
         reason = f"{reason}; {condition.reason}"

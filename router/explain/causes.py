@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from gossip.linkstate import LinkState, LinkStatus, NodeRecord, Snapshot
 from router.choice.class_views import ClassViews
 from router.decision import MX, PEER, Hop, HopKind
-from router.health.suspensions import Suspensions
+from router.health.fault_list import SET_ASIDE_WORDS, FaultList
+from router.health.fault_words import describe_drain, describe_hang, describe_pace
+from router.health.silent_domains import name_domains
 from router.links.adjacency import Adjacency
-from router.links.fault_words import describe_drain, describe_fault, describe_hang, describe_pace
 from router.links.measured_link import MeasuredLink
 from router.waiting import AND, Question, WaitReason, name_host
 
@@ -66,7 +67,7 @@ class Causes:
     node_id: str
     views: ClassViews
     adjacency: Adjacency
-    suspensions: Suspensions
+    faults: FaultList
     _known: dict[Question, str] = field(default_factory=dict)
     _known_until: float = 0.0
     _elsewhere: Elsewhere | None = None
@@ -120,23 +121,19 @@ class Causes:
         if hop.kind is PEER:
             return ""
         link = self.adjacency.get(hop)
-        if hop in self.views.set_aside:
-            fault = "is set aside, because its canaries do not arrive"
-        elif link is not None and not link.is_on_standby:
+        if link is not None and not link.is_on_standby:
             fault = self._describe_own(link, question, now)
+        elif hop in self.views.set_aside:
+            fault = SET_ASIDE_WORDS
         else:
             fault = "" if hop.kind is MX else self._describe_elsewhere(hop, question)
         return fault and f"{name_host(hop.id)} {fault}"
 
     def _describe_own(self, link: MeasuredLink, question: Question, now: float) -> str:
-        if fault := describe_fault(link):
-            return fault
-        if streak := self.suspensions.find(link.hop, question.class_id):
-            return f"refuses mail: {streak.cause}"
-        if refusal := self.suspensions.find_account_refusal(link.hop, question.class_id):
-            return f"refuses mail: {refusal}"
-        if link.silent_domains.find(",".join(question.domains)):
-            return "does not answer in time for the recipient's domain"
+        for fault in self.faults.list_faults(link, now, question.class_id):
+            is_of_others = fault.proof.name and fault.proof.name != name_domains(",".join(question.domains))
+            if fault.words and not is_of_others:
+                return fault.words
         return describe_pace(link, now) if question.reason.awaits_turn else ""
 
     def _describe_elsewhere(self, hop: Hop, question: Question) -> str:

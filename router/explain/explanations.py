@@ -25,6 +25,7 @@ from router.choice.tier import Tier
 from router.class_ids import DIRECT_PREFIX
 from router.decision import PEER, Hop, Rule
 from router.explain.candidates import Candidates, add_condition, add_site
+from router.explain.closed_exits import ClosedExits, find_closed
 from router.explain.conditions import HopConditions
 from router.explain.outlook import PERIOD_S, Account, ClassDemand, estimate_capacities, forecast_period
 from router.explain.reports import Candidate, Decision, Explanation, TierRow, TierState
@@ -37,7 +38,7 @@ from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
-from router.planning.topology import without_backups
+from router.planning.topology import Arc, without_backups
 from router.priority import Priority
 from router.sites.sites import Sites
 from router.waiting import NoHop
@@ -77,12 +78,12 @@ class Explanations:
         query = case.query
         view = case.view
         selected = choice if isinstance(choice, Selected) else None
-        tiers = self._describe_tiers(case, is_overflow=selected is not None and selected.rule is Rule.OVERFLOW)
-        decided = self._gather(case, selected, tiers)
+        closed = self.find_closed(query.class_id, case.now)
+        tiers = self._describe_tiers(case, closed, is_overflow=selected is not None and selected.rule is Rule.OVERFLOW)
+        decided = self._gather(case, selected, tiers, closed)
         relays = {str(node.node_id): node for node in self.views.snapshot.nodes}
         links = {link.hop: link for link in self._list_links(view, case.now)}
-        suspensions = self.conditions.suspensions
-        candidates = Candidates(decided, self.chooser, self.backlogs, suspensions, relays).describe(links.values())
+        candidates = Candidates(decided, self.chooser, self.backlogs, relays).describe(links.values())
         shown = [candidate for candidate in candidates if candidate.usable or candidate.hop not in departed]
         sum_backlogs = self.backlogs.sum_cluster if view.peers else self.backlogs.sum_here
         total = sum_backlogs(query.class_id, case.now)
@@ -101,7 +102,16 @@ class Explanations:
             overflow_after_s=0.0 if query.urgent else view.destination.overflow_after_s,
         )
 
-    def _gather(self, case: Case, selected: Selected | None, tiers: Sequence[TierRow]) -> DecidedCase:
+    def find_closed(self, class_id: str, now: float) -> ClosedExits:
+        """Return the exits of a class that take no mail, although the router may still try them."""
+        view = self.views.get(class_id, now)
+        links = filter(None, (self.adjacency.get(Hop.parse(hop_id)) for hop_id in view.destination.exits))
+        conditions = {link.hop: self.conditions.judge(link, now, class_id) for link in links}
+        return find_closed(self.node_id, conditions, view.hanging)
+
+    def _gather(
+        self, case: Case, selected: Selected | None, tiers: Sequence[TierRow], closed: ClosedExits
+    ) -> DecidedCase:
         """Collect what is needed to explain a routing choice, such as the tiers in use and each peer's exits."""
         in_use = [tier for tier, row in zip(case.view.tiers, tiers, strict=True) if row.state in IN_USE]
         paths: dict[Hop, set[Hop]] = {}
@@ -117,12 +127,13 @@ class Explanations:
             rule=selected.rule if selected is not None else None,
             pin=case.view.pin if case.view.is_pinned(case.now) else None,
             tiers_in_use=in_use,
+            closed=closed.here,
             paths=paths,
             no_transit=self.views.list_excluded_relays(),
             hops_max=self.peers.hops_max,
         )
 
-    def _describe_tiers(self, case: Case, *, is_overflow: bool) -> tuple[TierRow, ...]:
+    def _describe_tiers(self, case: Case, closed: ClosedExits, *, is_overflow: bool) -> tuple[TierRow, ...]:
         """Return a row for each tier (exits of equal cost): whether it is first, takes overflow, is spare or is out.
 
         Overflow comes and goes from moment to moment, so it stays shown for `STALE_S` after the backlog was last late.
@@ -131,7 +142,7 @@ class Explanations:
         backlog = self.overflow.find_waiting(case.query.class_id, case.now)
         was_late = backlog is not None and case.now - backlog.late_at < STALE_S
         cost_max = self.overflow.compute_cost_max(case.query, view, case.now) if was_late or is_overflow else 0
-        working = view.list_working_tiers()
+        working = [tier for tier in view.list_working_tiers() if not closed.closes(tier)]
         yielding = [tier for tier in working if all(case.is_barred(hop, gate.YIELDS) for hop in tier.hops)]
         states = _judge_tiers([tier for tier in working if tier not in yielding], cost_max, was_late=was_late)
         states |= dict.fromkeys(yielding, TierState.OVERFLOW if was_late else TierState.STANDBY)
@@ -190,7 +201,7 @@ class Explanations:
     def explain(self, decision: Decision, now: float) -> Callable[[], Explanation]:
         """Return a function that adds the maximum flow, its bottleneck and the best paths to a decision."""
         names = self._list_names()
-        list_arcs = self.views.select_links(decision.class_id, now).freeze_arcs()
+        list_arcs = self._freeze_arcs(decision.class_id, now)
         no_transit = self._list_no_transit(decision.class_id)
 
         def name(vertex: str) -> str:
@@ -240,7 +251,7 @@ class Explanations:
 
         def prepare(class_id: str) -> Callable[[], ClassDemand]:
             """Capture a class's links now, and return a function that builds its forecast's input in any thread."""
-            list_arcs = self.views.select_links(class_id, now).freeze_arcs()
+            list_arcs = self._freeze_arcs(class_id, now)
             no_transit = self._list_no_transit(class_id) | drained
             is_urgent = self.views.get_class(class_id).priority is Priority.HIGH
 
@@ -262,6 +273,12 @@ class Explanations:
             return tuple(map(WhatIfAnswer, class_ids, as_it_is, if_failed))
 
         return compute
+
+    def _freeze_arcs(self, class_id: str, now: float) -> Callable[[], Sequence[Arc]]:
+        """Return a function, for any thread, that lists the links which carry the mail of a class now."""
+        list_arcs = self.views.select_links(class_id, now).freeze_arcs()
+        closed = self.find_closed(class_id, now)
+        return lambda: list(filter(closed.allows, list_arcs()))
 
     def _list_accounts(
         self, now: float, period_s: float, serving: Collection[str], *, dead: Collection[str]

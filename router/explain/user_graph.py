@@ -7,11 +7,13 @@ Nodes are named by hop ids, so a sink can answer with a node of a path. Only lin
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from gossip.linkstate import LinkState, NodeInfo
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
+from router.choice.steering import Yielding
 from router.decision import Hop, HopKind, HopState
 from router.explain.conditions import HopConditions
 from router.links.adjacency import Adjacency
@@ -42,13 +44,20 @@ class UserGraphs:
     """Builds and caches the read-only routing graphs that a node shows to sinks and operators."""
 
     def __init__(
-        self, node_id: str, node_name: str, views: ClassViews, adjacency: Adjacency, conditions: HopConditions
+        self,
+        node_id: str,
+        node_name: str,
+        views: ClassViews,
+        adjacency: Adjacency,
+        conditions: HopConditions,
+        list_yielding: Callable[[str, float], Iterable[Yielding]],
     ) -> None:
         self._node_id = node_id
         self._node_name = node_name
         self._views = views
         self._adjacency = adjacency
         self._conditions = conditions
+        self._list_yielding = list_yielding
         self._cache: dict[str, CachedGraph] = {}
         """The graphs by class id, the most recently used one last."""
 
@@ -87,6 +96,8 @@ class UserGraphs:
         named = destination.exits if destination is not None else self._list_smart_hosts()
         exits = {head for _, head in edges}.union(named) - relays.keys()
         nodes = {hop_id: self._describe_exit(Hop.parse(hop_id), class_id, now) for hop_id in exits}
+        yielding = {item.hop.id for item in self._list_yielding(class_id, now)}
+        nodes = {hop_id: {**node, "yields": hop_id in yielding} for hop_id, node in nodes.items()}
         nodes |= {hop_id: _describe_relay(info) for hop_id, info in relays.items()}
         attributes = {"source": source, "class_id": class_id, "database_root": topology.snapshot.root}
         return build_read_only(nodes, edges, attributes)

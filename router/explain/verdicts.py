@@ -35,6 +35,8 @@ class DecidedCase:
     pin: Pin | None
     """The operator's order to send all mail of the class to one hop, if one is in force."""
     tiers_in_use: Sequence[Tier]
+    closed: frozenset[Hop]
+    """The exits that take no mail from this node, even if one of them is chosen."""
     paths: Mapping[Hop, set[Hop]]
     """The exits that the message may reach through each peer."""
     no_transit: frozenset[str]
@@ -170,7 +172,7 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
         return "it takes mail only if the MX hosts refuse this node's address or cannot be reached"
     if decided.rule is Rule.PROMISED:
         return "another host has had less than its promised share"
-    if decided.rule is Rule.TRIAL:
+    if decided.rule is Rule.TRIAL or (chosen is not None and chosen.hop in decided.closed):
         return "the next message tests a host that has failed before"
     if link.is_exit and (reason := _explain_by_tier(decided, link) or _explain_by_scores(decided, link)):
         return reason

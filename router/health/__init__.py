@@ -16,4 +16,8 @@ They are separate because their tests differ in price and in what they prove:
 `suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `crowd` pace. `scores` pools the `reliability`
 that each node measures. Other nodes' findings arrive as `exit_reports` and as `hearsay`, and `witnesses` says whose
 reports count.
+
+A detector has two readers. `router.choice.detectors` turns its state into a `Bar`, which keeps one message from the
+hop. `fault_list` turns it into one of the `faults`, which `evidence` weighs and all commands and pages show. So a new
+detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a `FaultKind`.
 """

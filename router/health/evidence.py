@@ -3,26 +3,26 @@
 The router holds a failure against a host until its own mail succeeds there, which at an idle node or a spare host may
 be never. Operators are shown the *standing* of the failure instead:
 
-    since this node's last failure                                 the trouble is
+    since this node's last failure                                 the fault is
     another node has succeeded with the same kind of mail          OVER
     that node had also succeeded between this node's failures      OWN: a fault of this node's link or login
     no node has failed for `FRESH_S`, and no mail waits            UNTESTED
     none of these                                                  CURRENT
 
-A trouble that probes test is never OVER or UNTESTED, because a probe will show its end. Each node advertises the keys
-of its troubles, and the others reply with their last success. `router.open_exits` acts on those that are over.
+A fault that probes test is never OVER or UNTESTED, because a probe will show its end. Each node advertises the keys
+of its faults, and the others reply with their last success. `router.open_exits` acts on those that are over.
 """
 
 from __future__ import annotations
 
 import enum
-import hashlib
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from router.decision import Hop, HopState
+from router.decision import HopState
+from router.health.faults import Fault, Proof
 
 FRESH_S = 300.0
 """A failure that only mail can repeat counts for this long. With less, the finding comes and goes under light mail."""
@@ -30,32 +30,6 @@ CONFIRM_S = 5.0
 """A probe must fail this long after another node's success to blame the link. With less, that node may fail next."""
 SKEW_S = 0.5
 """Another node's success must be this much later than a failure to end it, because the clocks differ a little."""
-
-
-class Scope(enum.StrEnum):
-    """The kinds of success. The values are part of the keys in gossip."""
-
-    SESSION = "session"
-    MAIL = "mail"
-    CLASS = "class"
-    SENDER = "sender"
-    DOMAIN = "domain"
-
-
-class Proof(NamedTuple):
-    """The success that contradicts a failure, such as an accepted message of one sender in one class."""
-
-    hop: Hop
-    scope: Scope
-    class_id: str = ""
-    name: str = ""
-    """The sender or the recipients' domain."""
-
-    @property
-    def key(self) -> int:
-        """A hash of 64 bits, which stands for the proof in gossip."""
-        text = "\0".join((self.hop.id, self.scope, self.class_id, self.name))
-        return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
 
 
 class Standing(enum.Enum):
@@ -72,25 +46,6 @@ class Standing(enum.Enum):
         return self in (Standing.CURRENT, Standing.OWN)
 
 
-@dataclass(frozen=True, slots=True)
-class Trouble:
-    """Something that the router holds against a smart host. All times in this module are monotonic seconds."""
-
-    proof: Proof
-    state: HopState
-    reason: str
-    failed_at: float
-    """When it last showed here, or was adopted from other nodes."""
-    since: float = math.inf
-    """When it began, if that is known."""
-    is_outage: bool = True
-    """False if it concerns only some senders or domains, or may still be chance."""
-    is_first_hand: bool = True
-    is_probed: bool = False
-    blames_address: bool = False
-    """True if the host has objected to this node's address, about which the success of others says nothing."""
-
-
 class Word(NamedTuple):
     """What another node says about one proof."""
 
@@ -100,31 +55,31 @@ class Word(NamedTuple):
 
 @dataclass(slots=True)
 class Episode:
-    """A trouble whose failures are at most `FRESH_S` apart, with its standing."""
+    """A fault whose failures are at most `FRESH_S` apart, with its standing."""
 
-    trouble: Trouble
+    fault: Fault
     since: float
     held_since: float
     """Since when this node has seen an outage without interruption."""
     standing: Standing = Standing.CURRENT
     is_awaited: bool = False
-    """Whether mail here waits for the end of the trouble."""
+    """Whether mail here waits for the end of the fault."""
     first_successes: dict[str, float] = field(default_factory=dict)
     """The first success during the episode of each other node that has not failed since, by node id."""
 
-    def renew(self, trouble: Trouble) -> None:
+    def renew(self, fault: Fault) -> None:
         """Update this record of a host's fault with its latest state. A new failure makes a past fault current again.
 
         `since` is when the failures began, and `held_since` when this node's uninterrupted outage did.
         """
-        if trouble.failed_at > self.trouble.failed_at and not self.standing.holds:
-            if trouble.failed_at - self.trouble.failed_at > FRESH_S:
-                self.since = trouble.failed_at
-            self.held_since = trouble.failed_at
+        if fault.failed_at > self.fault.failed_at and not self.standing.holds:
+            if fault.failed_at - self.fault.failed_at > FRESH_S:
+                self.since = fault.failed_at
+            self.held_since = fault.failed_at
             self.standing = Standing.CURRENT
-        elif not (self.trouble.is_outage and self.trouble.is_first_hand):
-            self.held_since = max(self.held_since, min(trouble.since, trouble.failed_at))
-        self.trouble = trouble
+        elif not (self.fault.is_outage and self.fault.is_first_hand):
+            self.held_since = max(self.held_since, min(fault.since, fault.failed_at))
+        self.fault = fault
 
     def weigh(self, words: Mapping[str, Word], now: float) -> None:
         """Decide whether a host's fault is current, only this node's own, over, or untested for too long.
@@ -133,16 +88,16 @@ class Episode:
         probes test is never over or untested here, because a probe will show its end.
         """
         successes = self._follow_successes(words)
-        trouble = self.trouble
-        if trouble.is_probed:
-            is_own = any(at + CONFIRM_S < trouble.failed_at for at in self.first_successes.values())
+        fault = self.fault
+        if fault.is_probed:
+            is_own = any(at + CONFIRM_S < fault.failed_at for at in self.first_successes.values())
             self.standing = Standing.OWN if is_own else Standing.CURRENT
             return
         if self.standing is Standing.OVER:
             return
-        later = [node for node, at in successes.items() if at > trouble.failed_at + SKEW_S]
+        later = [node for node, at in successes.items() if at > fault.failed_at + SKEW_S]
         is_own = bool(successes) and self._is_own(later)
-        newest_at = max([trouble.failed_at, *(word.failed_at for word in words.values())])
+        newest_at = max([fault.failed_at, *(word.failed_at for word in words.values())])
         is_fresh = now - newest_at <= FRESH_S or self.is_awaited
         if later and not is_own:
             self.standing = Standing.OVER
@@ -172,53 +127,52 @@ class Episode:
         The nodes in `later` have succeeded since the last failure here. If one of them had also succeeded before that
         failure, the host was working at the time.
         """
-        if not self.trouble.is_first_hand:
+        if not self.fault.is_first_hand:
             return False
-        was_host_up = any(self.first_successes[node] < self.trouble.failed_at - SKEW_S for node in later)
-        return was_host_up or self.trouble.blames_address or self.standing is Standing.OWN
+        was_host_up = any(self.first_successes[node] < self.fault.failed_at - SKEW_S for node in later)
+        return was_host_up or self.fault.blames_address or self.standing is Standing.OWN
 
     def _is_stale_hearsay(self, words: Mapping[str, Word], now: float) -> bool:
         """Return True if a fault is known only from other nodes' reports (`words`), and their failures are old."""
-        if self.trouble.is_first_hand or self.is_awaited:
+        if self.fault.is_first_hand or self.is_awaited:
             return False
         failures = [word.failed_at for word in words.values() if word.failed_at > -math.inf]
         return now - max(failures, default=now) > FRESH_S
 
 
 class Evidence:
-    """The episodes of one node's troubles."""
+    """The episodes of one node's faults."""
 
     def __init__(self) -> None:
         self.episodes: dict[tuple[Proof, HopState], Episode] = {}
 
-    def follow(self, troubles: Iterable[Trouble]) -> None:
+    def follow(self, faults: Iterable[Fault]) -> None:
         """Keep a history (episode) for each of these faults of smart hosts, and forget the faults that are gone."""
         before = self.episodes
         self.episodes = {}
-        for trouble in troubles:
-            since = min(trouble.since, trouble.failed_at)
-            episode = before.get((trouble.proof, trouble.state)) or Episode(trouble, since, since)
-            episode.renew(trouble)
-            self.episodes[trouble.proof, trouble.state] = episode
+        for fault in faults:
+            since = min(fault.since, fault.failed_at)
+            episode = before.get((fault.proof, fault.state)) or Episode(fault, since, since)
+            episode.renew(fault)
+            self.episodes[fault.proof, fault.state] = episode
 
     def is_over(self, proof: Proof, state: HopState) -> bool:
         """Return True if another node has succeeded since a fault last showed here, and had not before."""
         episode = self.episodes.get((proof, state))
         return episode is not None and episode.standing is Standing.OVER
 
-    def stops_mail(self, trouble: Trouble) -> bool:
-        """Return True if a trouble is an outage for whose end mail waits, even if no attempt is under way."""
-        episode = self.episodes.get((trouble.proof, trouble.state))
-        return trouble.is_outage and episode is not None and episode.is_awaited
+    def stops_mail(self, fault: Fault) -> bool:
+        """Return True if a fault is an outage for whose end mail waits, even if no attempt is under way."""
+        episode = self.episodes.get((fault.proof, fault.state))
+        return fault.is_outage and episode is not None and episode.is_awaited
 
-    def get_standing(self, proof: Proof, state: HopState, failed_at: float) -> Standing:
+    def get_standing(self, fault: Fault) -> Standing:
         """Return whether a host's fault is current, only this node's own, over or untested.
 
-        `proof` and `state` identify the fault. It is still in force while mail waits for its end, or if the host has
-        failed again since it was last judged.
+        It is still in force while mail waits for its end, or if the host has failed again since it was last judged.
         """
-        episode = self.episodes.get((proof, state))
-        if episode is None:
+        episode = self.episodes.get((fault.proof, fault.state))
+        if episode is None or not fault.is_disprovable:
             return Standing.CURRENT
-        must_hold = episode.is_awaited or failed_at > episode.trouble.failed_at
+        must_hold = episode.is_awaited or fault.failed_at > episode.fault.failed_at
         return Standing.CURRENT if must_hold and not episode.standing.holds else episode.standing

@@ -47,25 +47,25 @@ class SilentDomains:
 
     def find(self, domains: str) -> DomainHang | None:
         """Return the hang of a domain if that is silent, and otherwise None."""
-        hang = self.hangs.get(_normalize(domains))
+        hang = self.hangs.get(name_domains(domains))
         return hang if hang is not None and hang.is_silent else None
 
     def has_only_other(self, domains: str) -> bool:
         """Return True if all unanswered mail is for one domain, and that is another than the given one."""
-        return len(self.hangs) == 1 and _normalize(domains) not in self.hangs
+        return len(self.hangs) == 1 and name_domains(domains) not in self.hangs
 
     def has_hung_before(self, domains: str, at: float) -> bool:
         """Return True if mail for a domain was unanswered at some time, and has got no reply since."""
-        hang = self.hangs.get(_normalize(domains))
+        hang = self.hangs.get(name_domains(domains))
         return hang is not None and hang.since <= at
 
     def has_recovered_since(self, domains: str, at: float) -> bool:
         """Return True if the silence of a domain has ended after some time."""
-        return self._recovered_at.get(_normalize(domains), -math.inf) > at
+        return self._recovered_at.get(name_domains(domains), -math.inf) > at
 
     def note_unanswered(self, domains: str, message: str, began: float, now: float) -> None:
         """Count an unanswered message. The gaps between the tests of its domain grow as for a mute host."""
-        hang = self.hangs.setdefault(_normalize(domains), DomainHang(message, now, now))
+        hang = self.hangs.setdefault(name_domains(domains), DomainHang(message, now, now))
         hang.is_silent |= message != hang.first_message
         hang.seen_at = now
         if began >= hang.tested_at:
@@ -81,7 +81,7 @@ class SilentDomains:
 
     def note_end(self, domains: str, now: float) -> None:
         """Record that an attempt has ended otherwise than in silence."""
-        name = _normalize(domains)
+        name = name_domains(domains)
         hang = self.hangs.pop(name, None)
         if hang is not None and hang.is_silent:
             self._recovered_at = {other: at for other, at in self._recovered_at.items() if now - at < KEPT_S}
@@ -91,5 +91,6 @@ class SilentDomains:
         self.hangs = {name: hang for name, hang in self.hangs.items() if now - hang.seen_at < KEPT_S}
 
 
-def _normalize(domains: str) -> str:
+def name_domains(domains: str) -> str:
+    """Return the one name under which the comma-separated domains of a message count."""
     return ",".join(sorted(set(map(canonical_domain, domains.split(",")))))

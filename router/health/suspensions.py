@@ -100,6 +100,8 @@ class Suspensions:
         """The nodes whose links were known at the last merge. The first report of any other may be of any age."""
         self._refusing_exits: dict[str, set[Hop]] = {}
         """For each class of which mail was refused here or at a peer, the exits that have done so here."""
+        self._refused_classes: dict[Hop, dict[str, None]] = {}
+        """The ids of the classes of which each exit has refused mail, as keys."""
         self._blocks = Blocks()
         self.hearsay = Hearsay()
         self.allowances = Allowances(unexplained_moves_max)
@@ -110,10 +112,6 @@ class Suspensions:
     def class_ids(self) -> Collection[str]:
         """The ids of the classes for which some exit is suspended for everybody."""
         return self._phases.keys()
-
-    def list_suspended(self) -> set[Hop]:
-        """Return the exits that are suspended for all mail of some class."""
-        return {hop for phases in self._phases.values() for hop in phases}
 
     def list_reported(self, class_id: str) -> set[Hop]:
         """Return the exits that refuse all mail of a class, as other nodes report."""
@@ -166,14 +164,6 @@ class Suspensions:
         streaks = map(record.domains.get, domains) if record is not None else ()
         return [streak for streak in streaks if streak is not None and streak.cause is not None]
 
-    def find_account_refusal(self, hop: Hop, class_id: str) -> Refusal | None:
-        """Return a refusal of the account since the exit last accepted mail of the class, suspended or not."""
-        class_id = group_class(class_id)
-        if (hop, class_id) not in self._records:
-            return None
-        refusals = self._records[hop, class_id].all.refused.values()
-        return next((refusal for refusal in refusals if refusal.reading.about is About.ACCOUNT), None)
-
     def list_excluded(self, class_id: str) -> dict[Hop, Streak]:
         """Return the exits that are suspended for all mail of a class, and that are not due to be tested."""
         class_id = group_class(class_id)
@@ -200,10 +190,11 @@ class Suspensions:
         """Return the streaks of an exit for a class, or None if it has refused no such mail."""
         return self._records.get((hop, group_class(class_id)))
 
-    def records(self) -> Iterator[tuple[Hop, str, ExitRecord]]:
-        """Yield each exit and class id for which there was a refusal, with the record. Callers must not change it."""
-        for (hop, class_id), record in self._records.items():
-            yield hop, class_id, record
+    def list_records(self, hop: Hop, class_id: str = "") -> Iterator[tuple[str, ExitRecord]]:
+        """Yield an exit's record for a class, or for each class, with the class id. Callers must not change it."""
+        for name in (group_class(class_id),) if class_id else self._refused_classes.get(hop, ()):
+            if (hop, name) in self._records:
+                yield name, self._records[hop, name]
 
     # -- this node's attempts ------------------------------------------------------------------------------------------
 
@@ -265,7 +256,7 @@ class Suspensions:
             return self._end_for_verdict(hop, class_id, earlier, refusal.sender, now)
         was_first_hand = record.all.is_first_hand
         record.note_refused(refusal, now)
-        if refusal.domain and (others := self._list_records(refusal.refused_by, class_id)):
+        if refusal.domain and (others := self._select_records(refusal.refused_by, class_id)):
             for agreeing in (record, *others.values()):
                 agreeing.note_same_opinion(refusal.domain)
         streak = record.find_suspension(refusal.sender)
@@ -349,7 +340,7 @@ class Suspensions:
         class_id = group_class(class_id)
         changes = []
         result = NO_CHANGES
-        for hop, record in self._list_records(refused_by, class_id).items():
+        for hop, record in self._select_records(refused_by, class_id).items():
             if (suspension := record.note_contradiction(mail.sender, mail.message, now)) and suspension.cause:
                 change = RefusalChange(hop, class_id, suspension.cause.reply, refusing=True, about=About.CONTENT)
                 if suspension is record.all:
@@ -365,9 +356,10 @@ class Suspensions:
 
     def _open_record(self, hop: Hop, class_id: str) -> ExitRecord:
         self._refusing_exits.setdefault(class_id, set()).add(hop)
+        self._refused_classes.setdefault(hop, {})[class_id] = None
         return self._records.setdefault((hop, class_id), ExitRecord())
 
-    def _list_records(self, hops: Iterable[Hop], class_id: str) -> dict[Hop, ExitRecord]:
+    def _select_records(self, hops: Iterable[Hop], class_id: str) -> dict[Hop, ExitRecord]:
         return {hop: self._records[hop, class_id] for hop in hops if (hop, class_id) in self._records}
 
     def _suspend_for_everybody(self, change: RefusalChange, *, wake: bool = False) -> RoutingChanges:
@@ -414,7 +406,7 @@ class Suspensions:
 
     def _end_watches(self, now: float) -> None:
         for class_id in [class_id for class_id, until in self._watched_until.items() if now >= until]:
-            records = self._list_records(self._refusing_exits.get(class_id, ()), class_id).values()
+            records = self._select_records(self._refusing_exits.get(class_id, ()), class_id).values()
             if any(streak.cause is not None for record in records for streak in record.domains.values()):
                 self._watched_until[class_id] = now + WATCH_S
             else:

@@ -11,12 +11,16 @@ from typing import NamedTuple
 from gossip.linkstate import AttemptCounts, HangReport, LinkState, LinkStatus, fit_text
 from router.decision import Hop, HopKind, HopState
 from router.health.breaker import FAILED
-from router.links.fault_words import describe_fault, describe_pace
+from router.health.fault_list import list_link_faults
+from router.health.fault_words import describe_pace
+from router.health.faults import FaultKind
 from router.links.measured_link import MeasuredLink
 from router.policy import RouteRule, RouteTable
 from router.settings import SCAN_PER_LINK_S
 from router.terms import add_terms
 
+NOT_ADVERTISED = (FaultKind.DEFERS_ALL, FaultKind.DOMAIN_UNANSWERED)
+"""The faults that keep no mail waiting at other nodes."""
 STATUS = {
     HopState.UNKNOWN: LinkStatus.UNKNOWN,
     HopState.UP: LinkStatus.UP,
@@ -192,8 +196,14 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
     if link.hop.kind is not HopKind.SMART_HOST:
         return measured
     if link.limiter is not None or link.breaker.fault:  # drains and hangs have fields of their own
-        measured = replace(measured, fault=fit_text(describe_fault(link)), pace=fit_text(describe_pace(link, now)))
+        measured = replace(measured, fault=fit_text(describe_fault(link, now)), pace=fit_text(describe_pace(link, now)))
     return add_terms(measured, link.terms)
+
+
+def describe_fault(link: MeasuredLink, now: float) -> str:
+    """Say why a link holds back the mail of all classes. The text is empty if it does not."""
+    faults = (fault for fault in list_link_faults(link, now) if fault.words and fault.kind not in NOT_ADVERTISED)
+    return next((fault.words for fault in faults), "")
 
 
 def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Levels:

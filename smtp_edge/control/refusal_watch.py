@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import structlog
 
 from router.decision import Hop, HopState
-from router.explain.conditions import HopConditions
 from router.health.deferred_senders import DeferredSender, DeferredSenders
-from router.health.evidence import Evidence, Proof, Scope, Standing
+from router.health.evidence import Evidence, Standing
+from router.health.faults import Fault, Scope
 from router.health.streaks import Streak
 from router.reading import About
 from smtp_edge.base.monitoring.amounts import duration
@@ -72,27 +72,34 @@ async def _restore(context: Context) -> None:
                 context.observer.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
 
 
-def find_problems(conditions: HopConditions, now: float) -> Iterator[Finding]:
+def find_problems(faults: Sequence[Fault], evidence: Evidence, now: float) -> Iterator[Finding]:
     """Yield a warning for each streak of refusals that an operator should look at, and a note for each untested one."""
-    evidence = conditions.evidence
     yield from _describe_untested(evidence, now)
-    for hop, class_id, record in conditions.suspensions.records():
-        streak = record.all
-        if streak.cause is not None:
-            continue
-        yield from _describe_domains(hop, _select_holding(evidence, Proof(hop, Scope.DOMAIN, class_id), record.domains))
-        senders = _select_holding(evidence, Proof(hop, Scope.SENDER, class_id), record.senders)
-        senders |= _select_holding(evidence, Proof(hop, Scope.SENDER, class_id), record.addresses)
-        held = [(name, own) for name, own in senders.items() if _is_lasting(own)]
-        if held:
-            names = _join_names([_name_sender(name, own) for name, own in held])
-            _, own = held[-1]
-            text = f"{hop.name} refuses mail from {names}: {own.cause}"
-            yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
-        elif streak.is_long and streak.refused and _holds(evidence, Proof(hop, Scope.CLASS, class_id), streak):
-            last = next(reversed(streak.refused.values()))
-            text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
-            yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(streak))
+    by_class = defaultdict[tuple[Hop, str], list[Fault]](list)
+    for fault in faults:
+        if fault.proof.class_id:
+            by_class[fault.proof.hop, fault.proof.class_id].append(fault)
+    for (hop, _), of_class in by_class.items():
+        of_all_mail = _select_streaks(of_class, Scope.CLASS)
+        if not any(streak.cause for streak in of_all_mail.values()):
+            disprovable = (fault for fault in of_class if fault.is_disprovable)
+            yield from _describe_refusals(hop, [fault for fault in disprovable if evidence.get_standing(fault).holds])
+
+
+def _describe_refusals(hop: Hop, faults: Sequence[Fault]) -> Iterator[Finding]:
+    """Yield the warnings about an exit's faults for one class, for which it is not suspended as a whole."""
+    yield from _describe_domains(hop, _select_streaks(faults, Scope.DOMAIN))
+    held = [(name, own) for name, own in _select_streaks(faults, Scope.SENDER).items() if _is_lasting(own)]
+    streak = _select_streaks(faults, Scope.CLASS).get("")
+    if held:
+        names = _join_names([_name_sender(name, own) for name, own in held])
+        _, own = held[-1]
+        text = f"{hop.name} refuses mail from {names}: {own.cause}"
+        yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
+    elif streak is not None and streak.is_long and streak.refused:
+        last = next(reversed(streak.refused.values()))
+        text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
+        yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(streak))
 
 
 def find_paced_senders(senders: DeferredSenders, waiting_classes: Collection[str]) -> Iterator[Finding]:
@@ -120,28 +127,20 @@ def _name_sender(name: str, streak: Streak) -> str:
     return name or "<>"
 
 
-def _holds(evidence: Evidence, proof: Proof, streak: Streak) -> bool:
-    return evidence.get_standing(proof, HopState.REFUSING, streak.seen_at).holds
-
-
-def _select_holding(evidence: Evidence, proof: Proof, streaks: Mapping[str, Streak]) -> dict[str, Streak]:
-    """Return those streaks of senders or domains that suspend the exit, and still hold."""
-    return {
-        name: streak
-        for name, streak in streaks.items()
-        if streak.cause and _holds(evidence, proof._replace(name=name), streak)
-    }
+def _select_streaks(faults: Sequence[Fault], scope: Scope) -> dict[str, Streak]:
+    """Return the streaks behind the faults of one scope, by the name of their sender or domain."""
+    return {fault.proof.name: fault.streak for fault in faults if fault.streak and fault.proof.scope is scope}
 
 
 def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
     """Yield a note for each host that refused all mail when it was last tried, because it may still do so."""
     for episode in evidence.episodes.values():
-        trouble = episode.trouble
-        has_refused = trouble.state is HopState.REFUSING and trouble.is_outage and trouble.is_first_hand
+        fault = episode.fault
+        has_refused = fault.state is HopState.REFUSING and fault.is_outage and fault.is_first_hand
         if has_refused and episode.standing is Standing.UNTESTED and not episode.is_awaited:
-            name = trouble.proof.hop.name
-            text = f"{name} refused mail {duration(now - trouble.failed_at)} ago, and is untested since"
-            yield Finding(Cause.EXIT_UNTESTED, name, NOTE, tidy_line(f"{text}: {trouble.reason}"))
+            name = fault.proof.hop.name
+            text = f"{name} refused mail {duration(now - fault.failed_at)} ago, and is untested since"
+            yield Finding(Cause.EXIT_UNTESTED, name, NOTE, tidy_line(f"{text}: {fault.reason}"))
 
 
 def _is_lasting(streak: Streak) -> bool:

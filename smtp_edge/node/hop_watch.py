@@ -13,11 +13,12 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from router.class_ids import DIRECT_PREFIX
+from router.class_ids import DIRECT_PREFIX, split_class_id
 from router.decision import MX, Hop, HopState
 from router.engine import RoutingEngine
 from router.explain.conditions import Condition
 from router.explain.reports import RouteRow
+from router.health.fault_list import OTHER_CLASS
 from router.health.suspensions import DIRECT_CLASSES
 from router.links.measured_link import MeasuredLink
 from smtp_edge.node.events import HopChange
@@ -26,8 +27,6 @@ ALL_DOMAINS = f"{DIRECT_PREFIX}*"
 """The route that stands for the rows of all domains, in which a smart host or a peer has one state."""
 OVERALL = ""
 """The route that stands for all mail."""
-_UNSUSPENDED = " "
-"""A class that does not exist, and for which therefore no exit is suspended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,10 +103,11 @@ class HopWatch:
         hop = link.hop
         if hop.kind is MX:
             return HopStates(hop.id, frozenset({OVERALL, hop.id}), conditions.judge(link, now, hop.id), {})
-        usual = conditions.judge(link, now, _UNSUSPENDED)
+        usual = conditions.judge(link, now, OTHER_CLASS)
         exceptions = {}
-        if suspended := conditions.suspensions.class_ids:
-            for class_id in (OVERALL, *suspended):
+        if suspended := self._engine.suspensions.class_ids:
+            of_same_routes = sorted(name for name in self._routes if split_class_id(name)[0] in suspended)
+            for class_id in dict.fromkeys((OVERALL, *suspended, *of_same_routes)):
                 condition = conditions.judge(link, now, class_id)
                 if condition.state is not usual.state:
                     exceptions[ALL_DOMAINS if class_id == DIRECT_CLASSES else class_id] = condition

@@ -108,9 +108,9 @@ class Lookout:
             self._members_until = now + SETTLE_S
         episodes = defaultdict(list)
         lapsed = set()
-        for episode in self._node.engine.conditions.evidence.episodes.values():
-            hop = episode.trouble.proof.hop
-            if episode.trouble.is_outage and episode.trouble.is_first_hand and episode.standing.holds:
+        for episode in self._node.engine.faults.evidence.episodes.values():
+            hop = episode.fault.proof.hop
+            if episode.fault.is_outage and episode.fault.is_first_hand and episode.standing.holds:
                 episodes[hop].append(episode)
             elif episode.standing is Standing.UNTESTED and self._has_lapsed(episode):
                 lapsed.add(Topic(hop.id, Kind.FAILURE))
@@ -120,7 +120,7 @@ class Lookout:
 
     def _has_lapsed(self, untested: Episode) -> bool:
         """Return True if an episode still held at the last look."""
-        return untested in self._recorded.get(untested.trouble.proof.hop, ())
+        return untested in self._recorded.get(untested.fault.proof.hop, ())
 
     def _add_waiting(self, seen: dict[Topic, Sight]) -> dict[Topic, Sight]:
         """Add to each fault the mail that has no way out because of it."""
@@ -193,9 +193,9 @@ class Lookout:
     def _describe_failure(self, hop: Hop, now: float) -> Sight:
         """Describe the latest failure of a smart host. One that is down or keeps mail hanging fails all the time."""
         episodes = self._recorded[hop]
-        latest = max(episodes, key=lambda episode: episode.trouble.failed_at)
-        trouble = latest.trouble
-        classes = {episode.trouble.proof.class_id for episode in episodes}
+        latest = max(episodes, key=lambda episode: episode.fault.failed_at)
+        trouble = latest.fault
+        classes = {episode.fault.proof.class_id for episode in episodes}
         routes = {MX_VIA if name == DIRECT_CLASSES else split_class_id(name)[0] for name in classes}
         link = self._node.engine.link(hop)
         is_silent = trouble.state is HopState.HANGING and link is not None and link.is_silent

@@ -6,6 +6,8 @@ import pytest
 
 from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
 from router.explain.conditions import HopConditions
+from router.health.fault_list import FaultList
+from router.health.suspensions import Suspensions
 from router.links.measured_link import build_link
 from router.reading import About, Reading, Stage
 from router.settings import RouterSettings
@@ -24,7 +26,8 @@ def is_refusing_after(story, kind):
         else:
             link.record(AttemptOutcome(HOP, kind, now, message=message, reading=FAILURES[kind]), now)
         link.record(AttemptOutcome(HOP, OutcomeKind.ACCEPTED, now, probe=True), now)
-    return HopConditions(views=None, suspensions=None).judge_link(link, len(story)).state is HopState.REFUSING
+    conditions = HopConditions(FaultList(Suspensions(), lambda hop: False))
+    return conditions.judge(link, len(story)).state is HopState.REFUSING
 
 
 @pytest.mark.parametrize("kind", FAILURES)

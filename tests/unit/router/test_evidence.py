@@ -5,7 +5,8 @@ import math
 import pytest
 
 from router.decision import Hop, HopState
-from router.health.evidence import Evidence, Proof, Scope, Standing, Trouble, Word
+from router.health.evidence import Evidence, Standing, Word
+from router.health.faults import Fault, FaultKind, Proof, Scope
 
 PROOF = Proof(Hop.parse("host:main"), Scope.MAIL)
 SILENCE = "." * 31
@@ -18,11 +19,11 @@ def play(story, *, is_awaited=False, **details):
     for number, step in enumerate(story):
         last[step] = 10 * number
         if "x" in story[: number + 1]:
-            evidence.follow([Trouble(PROOF, HopState.REFUSING, "", last["x"], **details)])
+            evidence.follow([Fault(FaultKind.DEFERS_ALL, PROOF, HopState.REFUSING, "", last["x"], **details)])
             (episode,) = evidence.episodes.values()
             episode.is_awaited = is_awaited
             episode.weigh({"other": Word(last["X"], last["+"])}, 10 * number)
-    return evidence.get_standing(PROOF, HopState.REFUSING, last["x"])
+    return evidence.get_standing(Fault(FaultKind.DEFERS_ALL, PROOF, HopState.REFUSING, "", last["x"]))
 
 
 @pytest.mark.parametrize(

@@ -41,6 +41,11 @@ function showReliability(hop) {
   return [percent(hop.reliability), detail(`connects ${percent(hop.availability)}`)];
 }
 
+function describeChoice({ label, state }) {
+  if (["refusing", "hanging"].includes(state)) return `The next message tests ${label}, which is ${state}.`;
+  return `The next message goes to ${label}.`;
+}
+
 function showRoute(node, route) {
   const waiting = link(`${number(route.backlog)} waiting`, "queue", { node, class: route.class_id });
   const pin = route.pinned_to && badge(`pinned to ${route.pinned_to} for ${duration(route.pinned_s)}`, "warn");
@@ -60,5 +65,5 @@ function showRoute(node, route) {
       ["Answers in", hop => ("latency_s" in hop ? latency(hop.latency_s) : h("span.dim", "unmeasured")), "number"],
       ["Connections", hop => `${hop.inflight} of ${hop.window}`, "number"],
     ], "This route has no next hop."),
-    h("footer", chosen ? `The next message goes to ${chosen.label}.` : `New mail would wait: ${route.rule}.`));
+    h("footer", chosen ? describeChoice(chosen) : `New mail would wait: ${route.rule}.`));
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 
 from router.decision import HopState
+from router.limits.limiter import Limiter
 from router.links.measured_link import MeasuredLink
 
 _COUNT = re.compile(r"^\d+ failures in a row, the last: ")
@@ -16,19 +17,9 @@ _STEPS = {"AUTH": "refuses the login", "STARTTLS": "fails the TLS handshake", "T
 """The words for a session that has failed at one of these steps."""
 
 
-def describe_fault(link: MeasuredLink) -> str:
-    """Say why a link takes no mail, such as `refuses the login: 535 ...`. The text is empty if it takes mail."""
-    breaker = link.breaker
-    if breaker.state is HopState.DRAINING:
-        return describe_drain(link.hop.name)
-    if breaker.fault:
-        return _describe_sessions(breaker.failed_as, _COUNT.sub("", breaker.fault))
-    if link.hangs.is_ejected or link.is_silent:
-        return describe_hang(link.hangs.step)
-    if link.limiter is not None and link.limiter.is_quota_spent:
-        lacks = (quota.explain_lack() for quota in link.limiter.quotas if quota.is_used_up())
-        return f"is at its limit: {next(lacks, link.limiter.reply)}"
-    return ""
+def describe_quota(limiter: Limiter) -> str:
+    lacks = (quota.explain_lack() for quota in limiter.quotas if quota.is_used_up())
+    return f"is at its limit: {next(lacks, limiter.reply)}"
 
 
 def describe_pace(link: MeasuredLink, now: float) -> str:
@@ -52,7 +43,8 @@ def describe_hang(step: str) -> str:
     return f"does not answer in time: mail hangs at {step}"
 
 
-def _describe_sessions(state: HopState, reason: str) -> str:
+def describe_sessions(state: HopState, reason: str) -> str:
+    reason = _COUNT.sub("", reason)
     if state is not HopState.REFUSING:
         return f"is down: {reason}"
     step, _, rest = reason.partition(": ")

@@ -1,0 +1,55 @@
+"""Finds the exits of a class that take no mail, although the router may still choose one as a test or a last resort.
+
+Tiers, shares, paths and forecasts leave them out, so that these agree with the states that are shown beside them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from router.choice.tier import Tier
+from router.decision import Hop
+from router.explain.conditions import Condition
+from router.health.faults import FaultKind
+from router.planning.topology import Arc
+from router.reading import About
+
+STILL_TRIED = (FaultKind.SUSPENDED, FaultKind.HANGS, FaultKind.UNANSWERED, FaultKind.DEFERS_ALL)
+"""The faults that only mail can test. With any other, the router itself counts a link as unusable."""
+
+
+class ClosedExits(NamedTuple):
+    """The exits that take no mail of a class from the node `node_id`, and those of them that take it from no node."""
+
+    node_id: str
+    here: frozenset[Hop]
+    everywhere: frozenset[Hop]
+
+    def closes(self, tier: Tier) -> bool:
+        """Return True if that leaves no way out by a tier."""
+        if self.here.isdisjoint(tier.hops):
+            return False
+        own = (link for link in tier.exits if link.usable and not link.is_quota_spent)
+        is_open_here = any(link.hop not in self.here for link in own)
+        return not is_open_here and all(path.exits <= self.everywhere for path in tier.list_paths(()))
+
+    def allows(self, arc: Arc) -> bool:
+        return arc.hop not in (self.here if arc.origin == self.node_id else self.everywhere)
+
+
+def find_closed(node_id: str, conditions: Mapping[Hop, Condition], hanging: Mapping[Hop, str]) -> ClosedExits:
+    """Sort the exits of a class by their conditions. Those in `hanging` hang at all nodes."""
+    closed = {hop: item for hop, item in conditions.items() if item.fault and item.fault.kind in STILL_TRIED}
+    everywhere = (hop for hop, condition in closed.items() if hop in hanging or _is_of_all_nodes(condition))
+    return ClosedExits(node_id, frozenset(closed), frozenset(everywhere))
+
+
+def _is_of_all_nodes(condition: Condition) -> bool:
+    """Return True if a host defers all mail or refuses the account, and no other node has shown otherwise."""
+    fault = condition.fault
+    if fault is None or condition.is_own:
+        return False
+    if fault.streak is not None and fault.streak.cause is not None:
+        return fault.streak.cause.reading.about is About.ACCOUNT
+    return fault.kind is FaultKind.DEFERS_ALL

@@ -1,0 +1,100 @@
+"""Defines `Fault`, the one form in which the findings of all detectors reach operators."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from router.decision import Hop, HopState
+from router.health.streaks import Streak
+
+
+class FaultKind(enum.IntEnum):
+    """What is wrong with a next hop, in the order in which an operator must deal with it."""
+
+    DRAINED = enum.auto()
+    SESSIONS_FAIL = enum.auto()
+    SET_ASIDE = enum.auto()
+    SUSPENDED = enum.auto()
+    HANGS = enum.auto()
+    UNANSWERED = enum.auto()
+    """Some mail is unanswered, or is answered late, which may yet be chance."""
+    DEFERS_ALL = enum.auto()
+    OUT_OF_QUOTA = enum.auto()
+    REFUSES_ACCOUNT = enum.auto()
+    """A reply has blamed the account, however few messages have got it."""
+    REFUSES_SOME = enum.auto()
+    DEFERS_SOME = enum.auto()
+    REFUSES_SENDER = enum.auto()
+    REFUSES_DOMAIN = enum.auto()
+    DOMAIN_UNANSWERED = enum.auto()
+
+
+STOP_ALL_MAIL = frozenset(
+    {
+        FaultKind.DRAINED,
+        FaultKind.SESSIONS_FAIL,
+        FaultKind.SET_ASIDE,
+        FaultKind.SUSPENDED,
+        FaultKind.HANGS,
+        FaultKind.DEFERS_ALL,
+        FaultKind.OUT_OF_QUOTA,
+    }
+)
+"""The faults with which a hop takes none of a route's ordinary mail."""
+
+
+class Scope(enum.StrEnum):
+    """The kinds of success. The values are part of the keys in gossip."""
+
+    SESSION = "session"
+    MAIL = "mail"
+    CLASS = "class"
+    SENDER = "sender"
+    DOMAIN = "domain"
+
+
+class Proof(NamedTuple):
+    """The success that contradicts a failure, such as an accepted message of one sender in one class."""
+
+    hop: Hop
+    scope: Scope
+    class_id: str = ""
+    name: str = ""
+    """The sender or the recipients' domain."""
+
+    @property
+    def key(self) -> int:
+        """A hash of 64 bits, which stands for the proof in gossip."""
+        text = "\0".join((self.hop.id, self.scope, self.class_id, self.name))
+        return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Something that the router holds against a next hop. All times are monotonic seconds."""
+
+    kind: FaultKind
+    proof: Proof
+    state: HopState
+    """The state in which the hop is shown because of it."""
+    reason: str
+    failed_at: float = -math.inf
+    """When it last showed here, or was adopted from other nodes."""
+    words: str = ""
+    """The cause of a wait, as in `router.health.fault_words`. It is empty if no mail waits for this fault."""
+    since: float = math.inf
+    """When it began, if that is known."""
+    streak: Streak | None = None
+    """The refusals that it consists of."""
+    is_disprovable: bool = True
+    """Whether its age and the success of other nodes count against it (`router.health.evidence`)."""
+    is_outage: bool = True
+    """False if it concerns only some senders or domains, or may still be chance."""
+    is_first_hand: bool = True
+    is_probed: bool = False
+    blames_address: bool = False
+    """True if the host has objected to this node's address, about which the success of others says nothing."""

@@ -1,0 +1,77 @@
+"""Every command shows the same fault of a host, in the route that has met it and in one that has not."""
+
+import pytest
+
+from smtp_edge.testing.faults import HostReply
+from tests.unit.smtp_edge.simulation.test_causes import ask, explain_last
+
+pytestmark = pytest.mark.slow
+SUSPENDED = HostReply("554 5.7.1 Account suspended", "mail")
+FAULTS = {
+    "down": (lambda mesh: mesh.kill("main"), "down", "is down"),
+    "drained": (lambda mesh: mesh.drain("main"), "draining", "is drained"),
+    "greeting": (lambda mesh: mesh.answer("main", HostReply("554 No", "greeting")), "refusing", "refuses sessions"),
+    "account": (lambda mesh: mesh.answer("main", SUSPENDED), "refusing", "refuses mail"),
+    "deferrals": (lambda mesh: mesh.answer("main", HostReply("451 4.3.0 Error", "dot")), "refusing", "defers all mail"),
+    "hang": (lambda mesh: mesh.hang("main", "dot"), "hanging", "does not answer in time"),
+    "quota": (lambda mesh: None, "out-of-quota", "is at its limit"),
+}
+
+
+def declare(mesh, **keys):
+    """Declare two routes that use the host main, and a costlier host that is dead."""
+    mesh.host("main", **keys)
+    mesh.host("spare", cost=5)
+    mesh.relay("a", exits=["main", "spare"])
+    for name in ("shop", "news"):
+        mesh.route(name, [f"{name}.example"], ["main", "spare"])
+    mesh.kill("spare")
+    mesh.load("a", 0.5, since=1, until=60, even=True, domain="shop.example")
+
+
+def find_main(route):
+    return next(hop for hop in route.next_hops if hop.hop == "host:main")
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_all_readers_agree_in_both_routes(mesh, name):
+    begin, state, words = FAULTS[name]
+    declare(mesh, limits=["5/day"] if name == "quota" else [])
+    begin(mesh)
+    mesh.run(62)
+    table = ask(mesh, "GetRoutes")
+    assert table.hosts[0].state == state
+    for route in table.routes:
+        explained = ask(mesh, "Explain", address=f"ann@{route.class_id}.example")
+        for shown in (route, explained.route):
+            assert (find_main(shown).state, find_main(shown).share) == (state, 0)
+            assert [tier.state for tier in shown.tiers] == ["out", "out"]
+        assert explained.bound_mps == 0
+        (forecast,) = ask(mesh, "WhatIf", class_id=route.class_id, load_mps=1).classes
+        assert forecast.faults[0].startswith(f"main {words}")
+        assert sum(item.delivered_mps for item in forecast.now.exits) == 0
+        assert mesh.graph("a", route.class_id).nodes["host:main"]["state"] == state
+    assert len(table.routes) == 2
+    assert next(need.need for need in explain_last(mesh).needs if need.hop == "host:main")
+    without_exit = {route for item in mesh.health() for route in item.routes}
+    assert without_exit == (set() if name == "quota" else {"shop", "news"})
+
+
+def test_a_refusal_stays_with_its_route_while_the_other_route_passes(mesh):
+    declare(mesh, replies=[HostReply("554 5.7.1 Account suspended", "dot", recipient="*@shop.example")])
+    mesh.load("a", 0.1, since=1, until=50, even=True, domain="news.example")
+    mesh.run(62)
+    states = {route.class_id: find_main(route).state for route in ask(mesh, "GetRoutes").routes}
+    assert states == {"shop": "refusing", "news": "up"}
+
+
+def test_the_graph_marks_a_host_that_yields(mesh):
+    mesh.host("main")
+    mesh.host("spare", cost=5)
+    mesh.relay("a", exits=["main", "spare"])
+    mesh.load("a", 1.5, until=150, domains=20)
+    mesh.hang("main", "rcpt", share=0.25, since=5)
+    mesh.run(4)
+    assert not mesh.graph("a").nodes["host:main"]["yields"]
+    assert mesh.run_until(lambda: any("yields" in item.text for item in mesh.health(notes=True)), 140)
+    assert [name for name, yields in mesh.graph("a").nodes(data="yields") if yields] == ["host:main"]
