@@ -1,6 +1,6 @@
 """Lets a harmful smart host yield to better ones, and gives a poor host the little mail that shows its recovery.
 
-`router.health.scores` says which hosts these are. A host that yields still gets its promised share, the mail that is
+`router.links.scores` says which hosts these are. A host that yields still gets its promised share, the mail that is
 late, and the mail that has no better way out. It never yields to a backup, unless it is one.
 """
 
@@ -15,9 +15,9 @@ from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.choice.tier import Tier
 from router.decision import Hop
-from router.health.scores import Scores
 from router.health.suspensions import Suspensions
 from router.links.measured_link import MeasuredLink
+from router.links.scores import Scores
 from router.value import value
 
 PASSED_COUNT = 24

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from gossip.linkstate import LinkState, LinkStatus, NodeRecord, Snapshot
 from router.choice.class_views import ClassViews
 from router.decision import MX, PEER, Hop, HopKind
-from router.health.fault_list import SET_ASIDE_WORDS, FaultList
-from router.health.fault_words import describe_drain, describe_hang, describe_pace
 from router.health.silent_domains import name_domains
 from router.links.adjacency import Adjacency
+from router.links.fault_list import SET_ASIDE_WORDS, FaultList
+from router.links.fault_words import describe_drain, describe_hang, describe_pace
 from router.links.measured_link import MeasuredLink
 from router.waiting import AND, Question, WaitReason, name_host
 

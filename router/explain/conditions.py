@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from router.decision import HopState
 from router.health.evidence import Evidence, Standing
-from router.health.fault_list import FaultList
 from router.health.faults import STOP_ALL_MAIL, Fault, FaultKind
 from router.health.streaks import Streak
+from router.links.fault_list import FaultList
 from router.links.measured_link import MeasuredLink
 
 DEFERRALS = (FaultKind.DEFERS_ALL, FaultKind.DEFERS_SOME)

@@ -10,8 +10,8 @@ from router.choice import gate, ways
 from router.choice.case import Case
 from router.choice.tier import Tier
 from router.decision import CandidateVerdict, Hop, Pin, Rule
-from router.health.scores import POOR_TRUST
 from router.links.measured_link import MeasuredLink
+from router.links.scores import POOR_TRUST
 from router.settings import BACKUP_COST
 
 

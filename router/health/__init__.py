@@ -3,7 +3,7 @@
 They are separate because their tests differ in price and in what they prove:
 
     detector           finds that                                   is tested by    and ended by
-    breaker, probes    sessions fail                                a probe         several successes
+    breaker            sessions fail                                a probe         several successes
     stall              no reply arrives for a moment                a probe         any reply
     hangs              mail stays unanswered                        a message       a timely reply
     silent_domains     the mail for a domain stays unanswered       a message       any reply
@@ -11,13 +11,12 @@ They are separate because their tests differ in price and in what they prove:
     suspensions        a route, a sender or a domain is refused     new mail        an acceptance
     deferred_senders   MX hosts defer most mail of a sender         a message       acceptances
     blocks             mail is accepted, and bounces later          a message       the lack of such reports
-    scores             a host doubles or hangs a part of its mail   some mail       less harm
+    reliability        a host doubles or hangs a part of its mail   some mail       less harm
 
-`suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `crowd` pace. `scores` pools the `reliability`
-that each node measures. Other nodes' findings arrive as `exit_reports` and as `hearsay`, and `witnesses` says whose
-reports count.
+`suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `crowd` pace, and keeps the `hearsay` of
+transfers. `witnesses` says which other nodes' reports count. No detector knows a link: `router.links` feeds them.
 
 A detector has two readers. `router.choice.detectors` turns its state into a `Bar`, which keeps one message from the
-hop. `fault_list` turns it into one of the `faults`, which `evidence` weighs and all commands and pages show. So a new
-detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a `FaultKind`.
+hop. `router.links.fault_list` turns it into one of the `faults`, which `evidence` weighs and operators are shown. So a
+new detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a `FaultKind`.
 """

@@ -85,7 +85,7 @@ class Fault:
     failed_at: float = -math.inf
     """When it last showed here, or was adopted from other nodes."""
     words: str = ""
-    """The cause of a wait, as in `router.health.fault_words`. It is empty if no mail waits for this fault."""
+    """The cause of a wait, as in `router.links.fault_words`. It is empty if no mail waits for this fault."""
     since: float = math.inf
     """When it began, if that is known."""
     streak: Streak | None = None

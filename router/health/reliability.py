@@ -8,7 +8,7 @@ twice. A failure at a smart host counts only as far as the mail does not explain
     the mail of one domain, while the host takes other domains   once, when that domain works again or another fails
     several messages in a row, as in an outage                   as that many failures, but as one harm
 
-`router.health.scores` adds the counts of other nodes.
+`router.links.scores` adds the counts of other nodes.
 """
 
 from __future__ import annotations

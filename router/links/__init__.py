@@ -7,6 +7,10 @@ One link is a `measured_link`. It feeds the detectors of `router.health`, and ha
 
 All links of a node are its `adjacency`, which has these parts:
 
+    probes              which links are tested, and when
+    exit_reports        what other nodes report about the same exits
+    scores              what the attempts of all nodes say about each smart host
+    fault_list          what the detectors hold against each link, in the `fault_words` for operators
     advertisement       what this node tells the others about its links
     cluster_limits      the links' rates and quotas, which the nodes share; `endings` reads the replies for it
     warm_start          how many connections a smart host took during the last backlog

@@ -11,9 +11,9 @@ from typing import NamedTuple
 from gossip.linkstate import AttemptCounts, HangReport, LinkState, LinkStatus, fit_text
 from router.decision import Hop, HopKind, HopState
 from router.health.breaker import FAILED
-from router.health.fault_list import list_link_faults
-from router.health.fault_words import describe_pace
 from router.health.faults import FaultKind
+from router.links.fault_list import list_link_faults
+from router.links.fault_words import describe_pace
 from router.links.measured_link import MeasuredLink
 from router.policy import RouteRule, RouteTable
 from router.settings import SCAN_PER_LINK_S

@@ -18,8 +18,8 @@ from router.decision import MX, Hop, HopState
 from router.engine import RoutingEngine
 from router.explain.conditions import Condition
 from router.explain.reports import RouteRow
-from router.health.fault_list import OTHER_CLASS
 from router.health.suspensions import DIRECT_CLASSES
+from router.links.fault_list import OTHER_CLASS
 from router.links.measured_link import MeasuredLink
 from smtp_edge.node.events import HopChange
 

@@ -11,7 +11,7 @@ from datetime import datetime
 import structlog
 
 from router.decision import PEER
-from router.health.fault_words import describe_hang
+from router.links.fault_words import describe_hang
 from router.waiting import name_host
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import HistoryNote

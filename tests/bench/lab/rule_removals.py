@@ -12,14 +12,14 @@ from router.choice.exits import ExitChooser
 from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import OverflowDetector, TrackedBacklog
 from router.choice.peers import PeerChooser
-from router.health import exit_reports
 from router.health.breaker import Breaker
 from router.health.hangs import Hangs
-from router.health.probes import Probes
 from router.health.stall import StallWatch
+from router.links import exit_reports
 from router.links.congestion_window import CongestionWindow
 from router.links.estimators import Delay
 from router.links.measured_link import MeasuredLink
+from router.links.probes import Probes
 from router.links.warm_start import WarmStart
 from smtp_edge.simulation import Mesh
 from tests.bench.lab import rule_scenarios as scenarios

@@ -6,8 +6,8 @@ import pytest
 
 from router.decision import AttemptOutcome, Hop, HopKind, HopState, OutcomeKind
 from router.explain.conditions import HopConditions
-from router.health.fault_list import FaultList
 from router.health.suspensions import Suspensions
+from router.links.fault_list import FaultList
 from router.links.measured_link import build_link
 from router.reading import About, Reading, Stage
 from router.settings import RouterSettings

@@ -12,7 +12,8 @@ FAULTS = {
     "drained": (lambda mesh: mesh.drain("main"), "draining", "is drained"),
     "greeting": (lambda mesh: mesh.answer("main", HostReply("554 No", "greeting")), "refusing", "refuses sessions"),
     "account": (lambda mesh: mesh.answer("main", SUSPENDED), "refusing", "refuses mail"),
-    "deferrals": (lambda mesh: mesh.answer("main", HostReply("451 4.3.0 Error", "dot")), "refusing", "defers all mail"),
+    "deferrals": (lambda mesh: mesh.answer("main", HostReply("451 4.3.0 Error", "dot")), "refusing", "refuses mail"),
+    "errors": (lambda mesh: mesh.answer("main", HostReply("451 Not now", "dot")), "refusing", "defers all mail"),
     "hang": (lambda mesh: mesh.hang("main", "dot"), "hanging", "does not answer in time"),
     "quota": (lambda mesh: None, "out-of-quota", "is at its limit"),
 }
@@ -50,7 +51,7 @@ def test_all_readers_agree_in_both_routes(mesh, name):
         (forecast,) = ask(mesh, "WhatIf", class_id=route.class_id, load_mps=1).classes
         assert forecast.faults[0].startswith(f"main {words}")
         assert sum(item.delivered_mps for item in forecast.now.exits) == 0
-        assert mesh.graph("a", route.class_id).nodes["host:main"]["state"] == state
+        assert mesh.graph("a", route.class_id).nodes["main"]["state"] == state
     assert len(table.routes) == 2
     assert next(need.need for need in explain_last(mesh).needs if need.hop == "host:main")
     without_exit = {route for item in mesh.health() for route in item.routes}
@@ -72,6 +73,6 @@ def test_the_graph_marks_a_host_that_yields(mesh):
     mesh.load("a", 1.5, until=150, domains=20)
     mesh.hang("main", "rcpt", share=0.25, since=5)
     mesh.run(4)
-    assert not mesh.graph("a").nodes["host:main"]["yields"]
+    assert not mesh.graph("a").nodes["main"]["yields"]
     assert mesh.run_until(lambda: any("yields" in item.text for item in mesh.health(notes=True)), 140)
-    assert [name for name, yields in mesh.graph("a").nodes(data="yields") if yields] == ["host:main"]
+    assert [name for name, yields in mesh.graph("a").nodes(data="yields") if yields] == ["main"]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from router.decision import ACCEPTED
-from router.health.fault_list import SILENCE_SHOWN_S
+from router.links.fault_list import SILENCE_SHOWN_S
 from smtp_edge.admin.outage_words import summarise
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.simulation import Mesh

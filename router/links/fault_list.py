@@ -10,10 +10,10 @@ from operator import attrgetter
 from router.class_ids import split_class_id
 from router.decision import Hop, HopState
 from router.health.evidence import Evidence
-from router.health.fault_words import describe_drain, describe_hang, describe_quota, describe_sessions
 from router.health.faults import Fault, FaultKind, Proof, Scope
 from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Refusal, Streak, is_firm
 from router.health.suspensions import Suspensions
+from router.links.fault_words import describe_drain, describe_hang, describe_quota, describe_sessions
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_THE_EXIT, About
 
