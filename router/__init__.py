@@ -19,7 +19,7 @@ this order:
     health              the detectors, which find the hops that take no mail
     planning            the cluster as a networkx graph, and the paths and flows in it
     policy, patterns    the routes, which sort recipients into classes and restrict their exits
-    class_ids           the ids of those classes, and their names for people
+    class_ids, hop_ids  the ids of those classes and of next hops, and their names for people
     reading, refusals   what an exit's negative reply is about, and what follows from it
     limits              the rates, quotas and connections that next hops allow
     sites, domains      direct delivery: the MX hosts that domains share, and which domains are remembered

@@ -9,6 +9,8 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple, Self
 
+from router.class_ids import DIRECT_PREFIX
+from router.hop_ids import HOST_PREFIX, name_hop
 from router.value import value
 
 AND = "; and "
@@ -163,12 +165,18 @@ class Question(NamedTuple):
     """The canonical domains of the recipients."""
 
 
-def name_host(hop_id: str) -> str:
-    """Name a smart host, or the MX hosts of a domain, as the subject of a sentence. A peer keeps its id."""
-    kind, _, name = hop_id.partition(":")
-    return {"host": name, "mx": f"the MX host of {name}"}.get(kind, hop_id)
+def write_cause(hop_id: str, fault: str) -> str:
+    """Return the sentence that a host has a fault. A peer keeps its id, which commands replace with its name."""
+    if hop_id.startswith(DIRECT_PREFIX):
+        return f"the MX host of {name_hop(hop_id)} {fault}"
+    return f"{hop_id.removeprefix(HOST_PREFIX)} {fault}"
+
+
+def names_host(cause: str, hop_id: str) -> bool:
+    """Return True if the cause of a wait has a sentence about a host."""
+    return any(sentence.startswith(write_cause(hop_id, "")) for sentence in cause.split(AND))
 
 
 def describe_failure(hop_id: str, reply: str) -> str:
     """Word a failed attempt as the cause of a wait. `reply` is that of the hop, or says why there was none."""
-    return f"{name_host(hop_id)} {'said' if reply[:3].isdecimal() else 'failed'}: {reply}"
+    return write_cause(hop_id, f"{'said' if reply[:3].isdecimal() else 'failed'}: {reply}")

@@ -16,7 +16,7 @@ from router.links.adjacency import Adjacency
 from router.links.fault_list import SET_ASIDE_WORDS, FaultList
 from router.links.fault_words import describe_drain, describe_hang, describe_pace
 from router.links.measured_link import MeasuredLink
-from router.waiting import AND, Question, WaitReason, name_host
+from router.waiting import AND, Question, WaitReason, write_cause
 
 ABOUT_HOSTS = frozenset(
     {
@@ -127,7 +127,7 @@ class Causes:
             fault = SET_ASIDE_WORDS
         else:
             fault = "" if hop.kind is MX else self._describe_elsewhere(hop, question)
-        return fault and f"{name_host(hop.id)} {fault}"
+        return fault and write_cause(hop.id, fault)
 
     def _describe_own(self, link: MeasuredLink, question: Question, now: float) -> str:
         for fault in self.faults.list_faults(link, now, question.class_id):

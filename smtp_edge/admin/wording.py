@@ -7,15 +7,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from router.hop_ids import name_hop
 from router.settings import BACKUP_COST
 from smtp_edge.base.monitoring.amounts import count_of, duration
 from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding, Level
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.core.queue.history_lines import (
+    is_wait,
+)
 
 if TYPE_CHECKING:
     from smtpmesh.admin.v1 import admin_pb2 as pb
 
-_SENDER_KIND = re.compile(r"\bthe sender (sender|user|domain|client):")
 RULES = {
     "planned share": "it is next in turn",
     "planned share of a relay": "it is next in turn",
@@ -65,17 +68,6 @@ def omit_events(backlogs: Iterable[pb.ClassBacklog]) -> list[pb.ClassBacklog]:
     return [item for item in backlogs if item.class_id != EVENTS_CLASS]
 
 
-def reword_hold(reason: str) -> str:
-    """Turn a stored reason such as `the sender user:ann is stopped` into `the user ann is stopped`."""
-    return _SENDER_KIND.sub(r"the \1 ", reason)
-
-
-def name_hop(hop: str, names: Mapping[str, str] | None = None) -> str:
-    """Return the name of a next hop, given its id, such as `host:NAME`. `names` has the nodes' names by node id."""
-    kind, _, name = hop.partition(":")
-    return names.get(name, name) if names and kind == "peer" else name or hop
-
-
 def name_node(node: pb.NodeName) -> str:
     """Return the name of a node, or the start of its id if the name is not known."""
     return node.name or node.node_id[:8]
@@ -94,11 +86,8 @@ def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
 
 
 def name_event(note: pb.HistoryNote | pb.MailEvent) -> str:
-    """Return the event of a line of history, with `deferred` for mail that has only found no next hop.
-
-    The queue stores that event as `held` too. A real hold has no reply, and its detail says who holds the mail.
-    """
-    return "deferred" if note.event == "held" and (note.reply or not note.detail) else note.event
+    """Return the event of a line of history, with `deferred` for mail that has only found no next hop."""
+    return "deferred" if is_wait(note.event, note.reply, note.detail) else note.event
 
 
 def reword_note(note: pb.HistoryNote | pb.MailEvent) -> None:

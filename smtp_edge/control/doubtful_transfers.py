@@ -17,6 +17,9 @@ from router.decision import Hop, HopKind
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Key, OperatorDecision, Settlement
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.ownership import FindReceived
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.insert import accept_key
@@ -128,7 +131,7 @@ def _decide(claim: Claim, new_id: str, at: datetime) -> OperatorDecision:
     """Return the change that ends a delivery as relayed, because its peer had received it. `new_id` is its id there."""
     delivery = claim.delivery
     text = f"had arrived; it is {new_id} now"
-    note = HistoryNote(at, DeliveryState.RELAYED.value, delivery.in_doubt_hop, detail=text)
+    note = HistoryNote(at, HistoryEvent.RELAYED, delivery.in_doubt_hop, detail=text)
     end = Settlement(
         delivery.queue_id,
         delivery.copy,

@@ -24,6 +24,9 @@ from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, plan_state
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
 
@@ -31,12 +34,12 @@ RETURNED = "returned by the administrator of this relay"
 RETURNED_STATUS = "5.3.0"
 """The status code for mail that an operator bounces: other or undefined mail system status (RFC 3463)."""
 NOTES = {
-    "hold": "held",
-    "release": "released",
-    "retry": "retried",
-    "bounce": "bounced",
-    "remove": "removed",
-    "move": "moved",
+    "hold": HistoryEvent.HELD,
+    "release": HistoryEvent.RELEASED,
+    "retry": HistoryEvent.RETRIED,
+    "bounce": HistoryEvent.BOUNCED,
+    "remove": HistoryEvent.REMOVED,
+    "move": HistoryEvent.MOVED,
 }
 
 

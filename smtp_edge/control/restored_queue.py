@@ -41,6 +41,9 @@ from smtp_edge.core.queue.entry import (
     plan_state,
     utc_now,
 )
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.queue_ids import run_digits
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.queue_memo import MemoError, QueueMemo, Run, decode_memo
@@ -117,7 +120,7 @@ async def begin_run(
     runs = store.runs
     hold = ORDERED if order.exists() else ""
     if hold:
-        await store.hold_stopped_relays(HistoryNote(clock(), "held", detail=hold))
+        await store.hold_stopped_relays(HistoryNote(clock(), HistoryEvent.HELD, detail=hold))
     known = await runs.read() if runs is not None else ()
     recalled = await recall() if known and await _has_mail(runs, copies) else []
     memos, has_branched = _compare_memos(recalled, known)
@@ -251,7 +254,7 @@ def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) 
     left, keeper = _find_left(claim, memos)
     if left == ():
         text = ENDED.format(keeper)
-        ended = plan_state(claim, DeliveryState.RELAYED, HistoryNote(at, "ended", detail=text))
+        ended = plan_state(claim, DeliveryState.RELAYED, HistoryNote(at, HistoryEvent.ENDED, detail=text))
         return Fate.ENDED, OperatorDecision(delivery.state, replace(ended, reply=text))
     wait = delivery.wait.hold([AFTER_RESTORE]) if hold or left is None else delivery.wait
     was_held = any(item.memo.contains(delivery.queue_id, delivery.recipients) for item in memos)
@@ -260,13 +263,15 @@ def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) 
     fate = Fate.HELD if wait.holds else Fate.WAITING
     if left is not None and len(left) < len(delivery.recipients):
         count = len(delivery.recipients) - len(left)
-        note = HistoryNote(at, "ended", detail=f"for {count} of {len(delivery.recipients)}: {ENDED.format(keeper)}")
+        note = HistoryNote(
+            at, HistoryEvent.ENDED, detail=f"for {count} of {len(delivery.recipients)}: {ENDED.format(keeper)}"
+        )
         due_at = None if wait.holds else delivery.next_attempt_at or at
         rest = replace(plan_state(claim, DeliveryState.DEFERRED, note, wait), recipients=left, next_attempt_at=due_at)
         return fate, OperatorDecision(delivery.state, rest)
     if wait == delivery.wait:
         return fate, None
-    note = HistoryNote(at, "held", detail=hold or (WAS_HELD if was_held else UNKNOWN))
+    note = HistoryNote(at, HistoryEvent.HELD, detail=hold or (WAS_HELD if was_held else UNKNOWN))
     return fate, OperatorDecision(delivery.state, plan_state(claim, DeliveryState.HELD, note, wait))
 
 

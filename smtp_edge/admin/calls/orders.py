@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from router.decision import Hop, HopKind
+from router.hop_ids import HOST_PREFIX
 from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, changes, reads
 from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.responses.drain_progress import read_progress
-from smtp_edge.admin.responses.explain_delivery import name_host
 from smtp_edge.admin.responses.what_if import NameLookup
 from smtp_edge.control.orders.standing import DRAIN, PIN
 from smtp_edge.control.overrides import PIN_DEFAULT_S, TEXT_CHARACTERS_MAX
@@ -53,7 +53,7 @@ async def undrain_node(node: Node, _request: pb.UndrainNodeRequest, by: str) -> 
 async def drain_host(node: Node, request: pb.DrainHostRequest, by: str) -> pb.DrainHostResponse:
     """Stop sending new mail from this node, or from the cluster, to the smart host that the request names."""
     changed = await node.overrides.drain_host(
-        name_host(request.host), by, cluster=request.cluster, command_id=_check_id(request.command_id)
+        request.host.removeprefix(HOST_PREFIX), by, cluster=request.cluster, command_id=_check_id(request.command_id)
     )
     return pb.DrainHostResponse(node_name=node.settings.node.name, changed=changed, passed_on=request.cluster)
 
@@ -62,9 +62,9 @@ async def drain_host(node: Node, request: pb.DrainHostRequest, by: str) -> pb.Dr
 async def undrain_host(node: Node, request: pb.UndrainHostRequest, by: str) -> pb.UndrainHostResponse:
     """End the drain of a smart host, and bring it back if its canaries have set it aside."""
     changed = await node.overrides.undrain_host(
-        name_host(request.host), by, cluster=request.cluster, command_id=_check_id(request.command_id)
+        request.host.removeprefix(HOST_PREFIX), by, cluster=request.cluster, command_id=_check_id(request.command_id)
     )
-    changed |= node.canaries.release(name_host(request.host), by)
+    changed |= node.canaries.release(request.host.removeprefix(HOST_PREFIX), by)
     return pb.UndrainHostResponse(node_name=node.settings.node.name, changed=changed, passed_on=request.cluster)
 
 

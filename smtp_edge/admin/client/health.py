@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from gossip.status import MemberState
 from router.decision import HopState
+from router.hop_ids import name_hop
 from smtp_edge.admin.client.answers import Failure, NodeAnswer, list_named_values
-from smtp_edge.admin.wording import name_hop, omit_events, read_findings
+from smtp_edge.admin.wording import omit_events, read_findings
 from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, UNKNOWN, WARNING, Cause, Finding, Level, merge_findings
 from smtp_edge.control.facts import Bounds, Certificate, Exit, Facts, Member, Route
 from smtp_edge.control.judge import DEFAULT_BOUNDS, DIFFERENCES, judge

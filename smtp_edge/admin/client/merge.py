@@ -13,6 +13,9 @@ from operator import attrgetter
 
 from smtp_edge.base.monitoring.histogram import find_bucket
 from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.query import COPIES_MAX, Field, build_condition, matches_recipient
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -153,7 +156,7 @@ def _rank(status: str) -> int:
 def _rank_owner(record: pb.MailRecord) -> tuple[bool, int]:
     """Return a sort key that puts the former owners of a message before the node that has taken it over."""
     has_moved = any((outcome.status, outcome.state) == ("passed", "failed") for outcome in record.outcomes)
-    return not has_moved, sum(event.event == "adopted" for event in record.events)
+    return not has_moved, sum(event.event == HistoryEvent.ADOPTED for event in record.events)
 
 
 def _merge_events(records: Sequence[pb.MailRecord]) -> list[pb.MailEvent]:

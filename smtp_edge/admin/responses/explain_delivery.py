@@ -15,21 +15,29 @@ from typing import NamedTuple
 
 from router.decision import CandidateVerdict, HopKind, HopState
 from router.explain.reports import Candidate, Decision, RouteRow
+from router.hop_ids import name_hop
 from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
-from smtp_edge.admin.wording import describe_backlog, describe_overflow, reword_hold
+from smtp_edge.admin.wording import describe_backlog, describe_overflow
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
-from smtp_edge.core.dispatch.settle.settlement import FATES_MAX, label_fate
+from smtp_edge.core.dispatch.settle.settlement import FATES_MAX
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
-from smtp_edge.core.queue.late_outcomes import FATE
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+    RecipientsLine,
+    add_reading,
+    split_reading,
+)
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.core.queue.wait import ALSO, SINK_FAILURES_MAX, Holder
+from smtp_edge.core.queue.wait import ALSO, SINK_FAILURES_MAX, Holder, reword_hold
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PARTLY_BOUNCED = "partly bounced"
 """What is shown in place of the state `relayed` if some recipients of a delivery have bounced."""
+ATTEMPTS = (HistoryEvent.ATTEMPT, HistoryEvent.RELAYED)
+ORDERS = (HistoryEvent.HELD, HistoryEvent.RELEASED)
 NEEDS = {
     CandidateVerdict.CHOSEN: "",
     CandidateVerdict.OUTRANKED: "its turn",
@@ -110,16 +118,16 @@ def divide_history(history: MessageHistory) -> Iterator[tuple[QueuedDelivery, Me
 
     These are the lines that name the delivery, the last line about its last hop, and the last line of each event.
     """
-    by_label = defaultdict[str, list[int]](list)
+    by_copy = defaultdict[int, list[int]](list)
     last_by_hop: dict[str, int] = {}
     last_by_event: dict[tuple[str, bool], int] = {}
     for number, note in enumerate(history.notes):
         last_by_hop[note.hop] = number
         last_by_event[note.event, bool(note.detail and not note.cause)] = number
-        if fate := FATE.match(note.detail):
-            by_label[note.detail[: fate.start("addresses")]].append(number)
+        if line := RecipientsLine.read(note.detail):
+            by_copy[line.copy].append(number)
     for delivery in history.deliveries:
-        numbers = {*last_by_event.values(), *by_label.get(label_fate(delivery.copy), ())}
+        numbers = {*last_by_event.values(), *by_copy.get(delivery.copy, ())}
         if delivery.last_hop in last_by_hop:
             numbers.add(last_by_hop[delivery.last_hop])
         yield delivery, replace(history, notes=tuple(history.notes[number] for number in sorted(numbers)))
@@ -160,15 +168,21 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
 
 def _describe_fates(history: MessageHistory, delivery: QueuedDelivery) -> list[str]:
     """Describe the recipients of a delivery that have bounced, and those that got different replies last time."""
-    label = label_fate(delivery.copy)
-    last_at = next((note.at for note in reversed(history.notes) if note.event in ("attempt", "relayed")), None)
-    notes = [note for note in history.notes if note.detail.startswith(label)]
-    fates = [f"bounced for {note.detail.removeprefix(label)}" for note in notes if note.event in ("failed", "expired")]
+    last_at = next((note.at for note in reversed(history.notes) if note.event in ATTEMPTS), None)
+    fates = []
+    waiting = []
+    for note in history.notes:
+        line = RecipientsLine.read(note.detail)
+        if line is None or line.copy != delivery.copy:
+            continue
+        if note.event in (HistoryEvent.FAILED, HistoryEvent.EXPIRED):
+            fates.append(f"bounced for {line.describe()}")
+        elif note.at == last_at:
+            waiting.append(f"{note.event} for {line.describe()}")
     if len(fates) > FATES_MAX:
         fates[FATES_MAX:] = [f"`smtpmesh queue show {delivery.queue_id}` lists further bounces"]
-    waiting = [note for note in notes if note.event in ("deferred", "held") and note.at == last_at]
     if len(waiting) > 1 and not delivery.state.final:  # a single reply is shown as the delivery's last one
-        fates += [f"{note.event} for {note.detail.removeprefix(label)}" for note in waiting]
+        fates += waiting
     return fates
 
 
@@ -197,7 +211,7 @@ def _list_needs(decision: Decision, context: DeliveryContext) -> Iterator[pb.Hop
     own = {candidate.hop.id for candidate in decision.candidates}
     for hop_id, fault in context.hosts.items():
         if fault and hop_id not in own:
-            yield pb.HopNeed(hop=hop_id, label=name_host(hop_id), need=f"to take mail again: {fault}")
+            yield pb.HopNeed(hop=hop_id, label=name_hop(hop_id), need=f"to take mail again: {fault}")
 
 
 def describe_need(candidate: Candidate) -> pb.HopNeed:
@@ -263,9 +277,9 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
 
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
     """Quote the line of history about a delivery's hold, or list its holds if that line does not tell all."""
-    orders = (note for note in reversed(history.notes) if note.event in ("held", "released") and not note.cause)
+    orders = (note for note in reversed(history.notes) if note.event in ORDERS and not note.cause)
     note = next((note for note in orders if note.detail), None)
-    if note is None or note.event == "released" or len(delivery.wait.holds) > 1:
+    if note is None or note.event == HistoryEvent.RELEASED or len(delivery.wait.holds) > 1:
         return f"it is held: {reword_hold(ALSO.join(map(str, delivery.wait.holds)))}"
     return f"it is held since {convert.convert_time(note.at)}{separator} {reword_hold(note.detail)}"
 
@@ -277,7 +291,7 @@ def _describe_refusal(delivery: QueuedDelivery) -> str:
         return ""
     text = "; it does not bounce while the host refuses other mail too" if note.in_run else ""
     if note.stay_at:
-        text += f"; it is retried only at {name_host(note.stay_at)}"
+        text += f"; it is retried only at {name_hop(note.stay_at)}"
         text += ", which has refused its content before" if note.about is not note.reading.about else ""
     return text
 
@@ -289,8 +303,8 @@ def _explain_deferral(delivery: QueuedDelivery) -> str:
         return f"no next hop has accepted it: {last}"
     if not (delivery.wait.reason or delivery.last_hop):
         return f"another node handed it over after attempt {delivery.attempts}, and the next one is not due yet"
-    where = f" at {name_host(delivery.last_hop)}" if delivery.last_hop else ""
-    doubt = f"; {name_host(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
+    where = f" at {name_hop(delivery.last_hop)}" if delivery.last_hop else ""
+    doubt = f"; {name_hop(delivery.in_doubt_hop)} may have it already" if delivery.in_doubt_hop else ""
     return f"attempt {delivery.attempts}{where} ended with: {last}{doubt}"
 
 
@@ -336,9 +350,8 @@ def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
     when = f" at {convert.convert_time(note.at)}" if note is not None else ""
     last_reply = delivery.wait.describe() or "no reply"
     if note is not None and note.reply:  # the history may say what the reply is about
-        _, marker, about = note.detail.rpartition(" (about ")
-        if marker and marker not in last_reply:
-            last_reply += marker + about
+        last_reply, reading = split_reading(last_reply)
+        last_reply = add_reading(last_reply, reading or split_reading(note.detail)[1])
     return f"{delivery.state.value}{where}{when}: {last_reply}"
 
 
@@ -346,8 +359,3 @@ def _find_last_note(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) ->
     """Return the last note about the delivery's last hop, or the last of all notes if it has had no hop."""
     matching = [note for note in notes if not delivery.last_hop or note.hop == delivery.last_hop]
     return matching[-1] if matching else None
-
-
-def name_host(hop_id: str) -> str:
-    """Return a smart host's name without the prefix of its id. The prefixes of other hops say what they are."""
-    return hop_id.removeprefix(f"{HopKind.SMART_HOST.value}:")

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
-from router.waiting import describe_failure, name_host
+from router.waiting import describe_failure, names_host
 from smtp_edge.admin.wording import THEN
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.query import COPIES_MAX
-from smtp_edge.core.queue.tally import FAILED_ATTEMPT
 
 CAUSES_MAX = 3
 """Only the last causes are named. The history has them all."""
@@ -25,8 +26,7 @@ def explain_lateness(delivery: QueuedDelivery, notes: Sequence[HistoryNote], del
         return ""
     causes = _list_causes(_cut_at_end(delivery, notes))
     if deliveries_count > 1:
-        host = re.compile(rf"(?:^|; and ){re.escape(name_host(delivery.last_hop))} ")
-        causes = list(filter(host.search, causes))
+        causes = [cause for cause in causes if names_host(cause, delivery.last_hop)]
     return THEN.join(causes[-CAUSES_MAX:])
 
 
@@ -42,7 +42,7 @@ def _list_causes(notes: Sequence[HistoryNote]) -> list[str]:
     waits = " ".join(note.cause for note in notes).strip()
     causes = []
     for note in notes:
-        is_failure = note.event == FAILED_ATTEMPT and note.hop
+        is_failure = note.event == HistoryEvent.ATTEMPT and note.hop
         is_told = waits and note.reply in waits
         if note.cause:
             causes.append(note.cause)

@@ -6,25 +6,34 @@ functions tell them apart with the help of the message's history. They do no I/O
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from datetime import datetime
+from typing import NamedTuple, TypeVar
 
 from router.decision import HopKind
+from router.hop_ids import name_hop
 from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure
 from smtp_edge.admin.responses.lateness import explain_lateness
-from smtp_edge.admin.wording import name_hop, reword_hold
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import forwarded
-from smtp_edge.core.dispatch.settle.settlement import label_fate
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
-from smtp_edge.core.queue.late_outcomes import FATE, TAKEN, LateOutcome, Later, list_late_outcomes, list_taken
+from smtp_edge.core.queue.history_lines import (
+    AdoptionLine,
+    HistoryEvent,
+    NoticeLine,
+    RecipientsLine,
+    split_reading,
+    strip_credit,
+)
+from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_late_outcomes
 from smtp_edge.core.queue.query import COPIES_MAX, Condition, Searchable, Status, matches_recipient
 from smtp_edge.core.queue.queue_ids import read_time
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
+from smtp_edge.core.queue.wait import reword_hold
 from smtp_edge.features.canary.record import Outage
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -33,13 +42,19 @@ UNNAMED = "and others"
 EVENTS_MAX = 500
 """The most events of one record. Of a longer history the middle is left out."""
 _PEER = f"{HopKind.PEER.value}:"
-_READING = re.compile(r" \((about [a-z-]+(?:: .*)?)\)$")
-_FORMER_OWNER = re.compile(r"from ([^\s,]+)")
-_DSN = re.compile(r"DSN (?P<queue_id>\S+) (?P<actions>.*)")
-"""Matches the history line for a bounce or another notice to the sender: its queue id, and its actions (RFC 3464)."""
-_EXPANDED = re.compile(r"by .* to \d+ recipients: ((?:\w{12,} ?)+)")
-_BACKLOG = re.compile(r"; backlog [^;]*$")
-"""Matches the end of a peer's reply, which is meant for the router."""
+
+
+class _Shown(NamedTuple):
+    """A line of history in the words of `find`."""
+
+    at: datetime
+    event: str
+    hop: str = ""
+    reply: str = ""
+    detail: str = ""
+
+
+_Line = TypeVar("_Line", HistoryNote, _Shown)
 
 
 def convert_refusal(refusal: FoundRefusal, node_name: str, *, with_events: bool) -> pb.MailRecord:
@@ -82,7 +97,6 @@ def convert_mail(
     """
     entry = mail.entry
     facts = mail.facts
-    expansions = [_EXPANDED.fullmatch(note.detail) for note in mail.notes if note.event == Status.EXPANDED]
     return pb.MailRecord(
         node_name=node_name,
         queue_id=mail.queue_id,
@@ -97,7 +111,7 @@ def convert_mail(
         client=facts.client,
         size_bytes=entry.data.size_bytes,
         outcomes=_add_reports(_Outcomes(mail, node_name, names, outages, members, find_cause), mail.notes),
-        expanded_to=[queue_id for expansion in expansions if expansion for queue_id in expansion[1].split()],
+        expanded_to=[queue_id for note in mail.notes for queue_id in note.expanded_to],
         events=_list_events(_keep_history_of(members, mail), node_name, names) if with_events else (),
     )
 
@@ -121,7 +135,7 @@ def _keep_history_of(members: Sequence[QueuedDelivery], mail: FoundMail) -> Foun
     """
     if not 0 < len(members) <= COPIES_MAX:
         return mail
-    labels = tuple(label_fate(delivery.copy) for delivery in members)
+    copies = {delivery.copy for delivery in members}
     addresses = {item.address for delivery in members for item in delivery.recipients}
     counts = Counter(delivery.wait.summary for delivery in mail.deliveries)
     replies = {delivery.wait.summary for delivery in members if counts[delivery.wait.summary] == 1} - {""}
@@ -129,10 +143,13 @@ def _keep_history_of(members: Sequence[QueuedDelivery], mail: FoundMail) -> Foun
     hops -= {delivery.last_hop for delivery in mail.deliveries if delivery not in members}
 
     def is_theirs(note: HistoryNote) -> bool:
-        is_named = note.detail in addresses or note.detail.startswith(labels)
+        line = RecipientsLine.read(note.detail)
+        is_named = line.copy in copies if line else note.detail in addresses
         return is_named or note.reply in replies or note.hop in hops
 
-    return replace(mail, notes=tuple(note for note in mail.notes if note.event == "adopted" or is_theirs(note)))
+    return replace(
+        mail, notes=tuple(note for note in mail.notes if note.event == HistoryEvent.ADOPTED or is_theirs(note))
+    )
 
 
 def narrow_recipients(
@@ -180,10 +197,12 @@ class _Outcomes:
         self._history = _add_owners(mail.notes, node_name)
         self._last_owners = {(note.hop, note.reply): owner for note, owner in self._history}
         self._relayed_at = {
-            (note.hop, note.reply): note.at for note in mail.notes if note.event in (DeliveryState.RELAYED, TAKEN)
+            (note.hop, note.reply): note.at
+            for note in mail.notes
+            if note.event in (HistoryEvent.RELAYED, HistoryEvent.TAKEN)
         }
         self._events = {note.event for note in mail.notes}
-        self._taken = {address for note in mail.notes for address in list_taken(note)}
+        self._taken = {address for note in mail.notes for address in note.taken}
         """The recipients that the history names as accepted before the rest of their delivery."""
         self._bounced: set[str] = set()
         """The recipients whose bounces the history names."""
@@ -200,13 +219,13 @@ class _Outcomes:
         """Yield an outcome for each reply with which only some recipients of a delivery have bounced."""
         groups: dict[tuple[str, str, str], list[str]] = {}
         for note, owner in self._history:
-            if note.event == DeliveryState.FAILED and (fate := FATE.fullmatch(note.detail)):
-                addresses = fate["addresses"].split(", ")
+            if note.event == HistoryEvent.FAILED and (line := RecipientsLine.read(note.detail)):
+                addresses = list(line.addresses)
                 self._bounced.update(addresses)
-                if fate["more"]:
+                if line.unnamed_count:
                     self._has_unnamed_bounces = True
                     addresses.append(UNNAMED)
-                groups.setdefault((note.hop, _READING.sub("", fate["reply"]), owner), []).extend(addresses)
+                groups.setdefault((note.hop, line.reply, owner), []).extend(addresses)
         for (hop, reply, owner), addresses in groups.items():
             yield self._build(Status.BOUNCED, addresses, hop, reply, owner)
 
@@ -241,7 +260,7 @@ class _Outcomes:
         """Yield an outcome for each reply with which a hop took some recipients of a delivery and left others."""
         groups: dict[tuple[str, str, str], list[str]] = {}
         for note, owner in self._history:
-            if addresses := list_taken(note):
+            if addresses := note.taken:
                 groups.setdefault((note.hop, note.reply, owner), []).extend(addresses)
         for (hop, reply, owner), addresses in groups.items():
             yield self._build(_classify_handover(hop), addresses, hop, reply, owner)
@@ -255,7 +274,7 @@ class _Outcomes:
         known = self._bounced | self._taken
         known.update(recipient.address for delivery in mail.deliveries for recipient in delivery.recipients)
         earlier = [recipient.address for recipient in mail.entry.envelope.recipients if recipient.address not in known]
-        if not earlier or DeliveryState.RELAYED not in self._events:
+        if not earlier or HistoryEvent.RELAYED not in self._events:
             return
         addresses = [UNNAMED] if self._has_unnamed_bounces else earlier  # some of `earlier` may have bounced
         attempts = list(self._list_unexplained_attempts())
@@ -267,11 +286,11 @@ class _Outcomes:
 
     def _list_unexplained_attempts(self) -> Iterator[tuple[HistoryNote, str]]:
         """Yield the successful attempts, with their owners, that neither ended a delivery nor named recipients."""
-        named = {(note.at, note.hop) for note in self._mail.notes if note.event == TAKEN}
+        named = {(note.at, note.hop) for note in self._mail.notes if note.event == HistoryEvent.TAKEN}
         relayed = (delivery for delivery in self._mail.deliveries if delivery.state is DeliveryState.RELAYED)
         endings = Counter((delivery.last_hop, delivery.wait.summary) for delivery in relayed)
         for note, owner in reversed(self._history):
-            if note.event != DeliveryState.RELAYED or (note.at, note.hop) in named:
+            if note.event != HistoryEvent.RELAYED or (note.at, note.hop) in named:
                 continue
             if endings[note.hop, note.reply]:
                 endings[note.hop, note.reply] -= 1
@@ -322,37 +341,37 @@ def _rank_report(late: LateOutcome) -> tuple[bool, bool]:
     return late.is_verified, late.kind is Later.COMPLAINED
 
 
-def _add_owners(notes: Sequence[HistoryNote], node_name: str) -> list[tuple[HistoryNote, str]]:
+def _add_owners(notes: Sequence[_Line], node_name: str) -> list[tuple[_Line, str]]:
     """Pair each note with the name of the node that had the message then, which differs before a takeover."""
     history = []
     for note in reversed(notes):
         history.append((note, node_name))
-        if note.event == "adopted" and (former := _FORMER_OWNER.match(note.detail)):
-            node_name = former[1]
+        if note.event == HistoryEvent.ADOPTED and (adoption := AdoptionLine.read(note.detail)):
+            node_name = adoption.former_owner
     return history[::-1]
 
 
 def _show_reply(reply: str, hop: str) -> str:
     reply = reword_hold(reply)
-    return _BACKLOG.sub("", reply) if hop.startswith(_PEER) else reply
+    return strip_credit(reply) if hop.startswith(_PEER) else reply
 
 
-def _classify_delivery(delivery: QueuedDelivery, events: set[str]) -> Status:
+def _classify_delivery(delivery: QueuedDelivery, events: set[HistoryEvent]) -> Status:
     """Return the status that people are shown for a delivery, given the events in the history of its message."""
     if not delivery.state.final:
         return Status.HELD if delivery.state is DeliveryState.HELD else Status.WAITING
     if delivery.state is DeliveryState.RELAYED:
-        if delivery.class_id == EXPANSION and "expanded" in events:
+        if delivery.class_id == EXPANSION and HistoryEvent.EXPANDED in events:
             return Status.EXPANDED
         if delivery.wait.reason is WaitReason.ANSWERED:
             return _classify_handover(delivery.last_hop)
         # Without a positive reply, the delivery was ended because another node was found to have the message.
-        return Status.PASSED if DeliveryState.RELAYED in events else Status.DELIVERED
+        return Status.PASSED if HistoryEvent.RELAYED in events else Status.DELIVERED
     if name_departure(delivery):
         return Status.PASSED
-    was_refused = delivery.wait.reason is WaitReason.ANSWERED and "bounced" in events
+    was_refused = delivery.wait.reason is WaitReason.ANSWERED and HistoryEvent.BOUNCED in events
     has_failed = was_refused or delivery.state is DeliveryState.EXPIRED
-    return Status.REMOVED if "removed" in events and not has_failed else Status.BOUNCED
+    return Status.REMOVED if HistoryEvent.REMOVED in events and not has_failed else Status.BOUNCED
 
 
 def _classify_handover(hop: str) -> Status:
@@ -363,21 +382,21 @@ def _classify_handover(hop: str) -> Status:
 def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> list[pb.MailEvent]:
     """Return the arrival and the history of a message. What happened before a takeover bears the former node's name."""
     entry = mail.entry
-    notes = tuple(note for note in mail.notes if note.event != TAKEN)  # the outcomes show these
+    notes = tuple(_reword(note) for note in mail.notes if note.event != HistoryEvent.TAKEN)  # outcomes show these
     arrived_at = read_time(mail.queue_id) or entry.received_at
     if entry.trace:
-        arrival = HistoryNote(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
+        arrival = _Shown(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
     elif entry.client.startswith(forwarded.EXPANSION):
-        arrival = HistoryNote(arrived_at, "created", detail=f"as {mail.queue_id} by the {entry.client}")
+        arrival = _Shown(arrived_at, "created", detail=f"as {mail.queue_id} by the {entry.client}")
     else:
-        arrival = HistoryNote(arrived_at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")
+        arrival = _Shown(arrived_at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")
     if len(notes) > EVENTS_MAX:
         kept = EVENTS_MAX // 2
-        gap = HistoryNote(notes[kept].at, "omitted", detail=f"{len(notes) - 2 * kept} more events")
+        gap = _Shown(notes[kept].at, "omitted", detail=f"{len(notes) - 2 * kept} more events")
         notes = (*notes[:kept], gap, *notes[-kept:])
     events = []
-    for note, owner in _add_owners([arrival, *map(_reword, notes)], node_name):
-        reading = _READING.search(note.detail)
+    for note, owner in _add_owners([arrival, *notes], node_name):
+        detail, reading = split_reading(note.detail)
         events.append(
             pb.MailEvent(
                 at=convert_time(note.at),
@@ -386,24 +405,23 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
                 event=note.event,
                 next_hop=name_hop(note.hop, names),
                 reply=_show_reply(note.reply, note.hop),
-                reading=reading[1] if reading else "",
-                detail=reword_hold(note.detail[: reading.start()] if reading else note.detail),
+                reading=reading,
+                detail=reword_hold(detail),
             )
         )
     return events
 
 
-def _reword(note: HistoryNote) -> HistoryNote:
+def _reword(note: HistoryNote) -> _Shown:
     """Replace the queue's own terms in a line of the history, whose stored form other code and releases read."""
-    if note.event == DeliveryState.RELAYED:
-        return replace(note, event=_classify_handover(note.hop) if note.hop else Status.PASSED)
-    if fate := FATE.fullmatch(note.detail):
-        return replace(note, detail=f"for {note.detail[fate.start('addresses') :]}")
-    if note.event != Status.BOUNCED or not (dsn := _DSN.fullmatch(note.detail)):
-        return note
-    if "failed" in dsn["actions"]:
-        return replace(note, detail=f"the bounce to the sender has the id {dsn['queue_id']}")
-    actions = " and ".join(dsn["actions"].split())
-    return replace(
-        note, event="notified", detail=f"message {dsn['queue_id']} tells the sender that the mail is {actions}"
-    )
+    shown = _Shown(note.at, note.event, note.hop, note.reply, note.detail)
+    if note.event == HistoryEvent.RELAYED:
+        return shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
+    if line := RecipientsLine.read(note.detail):
+        return shown._replace(detail=f"for {line.describe()}")
+    if note.event != HistoryEvent.BOUNCED or not (notice := NoticeLine.read(note.detail)):
+        return shown
+    if notice.is_bounce:
+        return shown._replace(detail=f"the bounce to the sender has the id {notice.queue_id}")
+    detail = f"message {notice.queue_id} tells the sender that the mail is {' and '.join(notice.actions)}"
+    return shown._replace(event="notified", detail=detail)

@@ -8,8 +8,9 @@ from typing import Any
 import click
 
 from router.class_ids import name_route
+from router.hop_ids import name_hop
 from smtp_edge.admin import messages as pb
-from smtp_edge.admin.wording import list_unproven, name_hop, name_node
+from smtp_edge.admin.wording import list_unproven, name_node
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.cli.shared.tables import printable, table
 

@@ -12,9 +12,12 @@ import structlog
 
 from router.decision import PEER
 from router.links.fault_words import describe_hang
-from router.waiting import name_host
+from router.waiting import write_cause
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import HistoryNote
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.tally import Tally
 
 log = structlog.get_logger()
@@ -40,7 +43,7 @@ class WaitNotes:
         known = [note.cause for note in waiting.notes if note.cause]
         if cause in known or len(known) >= CAUSES_MAX:
             return
-        waiting.notes.append(HistoryNote(at, "held", reply=words, detail=cause))
+        waiting.notes.append(HistoryNote(at, HistoryEvent.HELD, reply=words, detail=cause))
         tally.add_cause(waiting.claim, cause, at)
         self._log(waiting.queue_id, cause, at)
 
@@ -60,4 +63,4 @@ def describe_silence(attempt: Attempt) -> str:
     """Return the cause of the wait if the host of a running attempt is silent, and otherwise an empty string."""
     if attempt.silence is None or attempt.hop.kind is PEER:
         return ""
-    return f"{name_host(attempt.hop.id)} {describe_hang(attempt.silence.step)}"
+    return write_cause(attempt.hop.id, describe_hang(attempt.silence.step))

@@ -49,6 +49,9 @@ from smtp_edge.core.queue.entry import (
     Settlement,
     claim_fresh,
 )
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 
 log = structlog.get_logger()
 
@@ -537,7 +540,9 @@ class RecentTransfers:
 
 def _is_refusal(settlement: Settlement) -> bool:
     """Return True if a delivery has failed, and was not discarded on purpose."""
-    return settlement.state is DeliveryState.FAILED and all(note.event != "removed" for note in settlement.notes)
+    return settlement.state is DeliveryState.FAILED and all(
+        note.event != HistoryEvent.REMOVED for note in settlement.notes
+    )
 
 
 def _are_all_relayed(fates: Iterable[RecipientFate]) -> bool:

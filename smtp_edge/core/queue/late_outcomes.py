@@ -6,7 +6,6 @@ It also works out from a message's history which exit took it for a recipient. T
 from __future__ import annotations
 
 import enum
-import re
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,18 +14,11 @@ from typing import NamedTuple
 from router.addresses import canonical_address
 from router.decision import PEER
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+    RecipientsLine,
+)
 
-FATE = re.compile(r"delivery \d+ to (?P<addresses>.*?)(?P<more> and \d+ more)?: (?P<reply>.*)")
-"""Matches the history line for some of a delivery's recipients, which `settle.settlement` writes."""
-PART = "part"
-"""The event under which releases before 0.8.0 have recorded the reply to a further transaction of an attempt."""
-TAKEN = "taken"
-"""The event of a history line that names recipients whom a hop accepted while it left others of their delivery.
-
-Its detail is their addresses, with spaces between them.
-"""
-_ADDRESS = re.compile(r'(?:"(?:[^"\\]|\\.)*+"|[^ ])++')
-"""Matches an address in such a line. A quoted local part may contain spaces."""
 UNVERIFIED = " (unverified)"
 """Ends the event of a history line whose report came by mail. The lines are stored, so this must not change."""
 
@@ -53,7 +45,7 @@ class LateOutcome:
     def build_note(self) -> HistoryNote:
         """Return the line for the message's history."""
         event = self.kind.value if self.is_verified else self.kind + UNVERIFIED
-        return HistoryNote(self.at, event, self.hop, self.words, self.recipient)
+        return HistoryNote(self.at, HistoryEvent(event), self.hop, self.words, self.recipient)
 
     def covers(self, other: LateOutcome) -> bool:
         """Return True if `other` would add nothing to this outcome."""
@@ -81,12 +73,7 @@ def list_late_outcomes(notes: Sequence[HistoryNote]) -> Iterator[LateOutcome]:
     for note in notes:
         for kind in Later:
             if note.event in list_events(kind):
-                yield LateOutcome(kind, note.detail, note.hop, note.reply, note.event == kind, note.at)
-
-
-def list_taken(note: HistoryNote) -> list[str]:
-    """Return the recipients that a `TAKEN` line names, or none for any other line."""
-    return _ADDRESS.findall(note.detail) if note.event == TAKEN else []
+                yield LateOutcome(kind, note.detail, note.hop, note.reply, note.event == kind.value, note.at)
 
 
 def list_handovers(mail: MessageHistory, addresses: Container[str]) -> Iterator[Handover]:
@@ -94,7 +81,8 @@ def list_handovers(mail: MessageHistory, addresses: Container[str]) -> Iterator[
 
     A recipient can have several, because the history does not always say which recipients each attempt had.
     """
-    taken = [note for note in mail.notes if note.event in (DeliveryState.RELAYED, PART) and _is_exit(note.hop)]
+    acceptances = (HistoryEvent.RELAYED, HistoryEvent.PART)
+    taken = [note for note in mail.notes if note.event in acceptances and _is_exit(note.hop)]
     refused = _list_refused(mail.notes)
     deliveries = {who.address: delivery for delivery in mail.deliveries for who in delivery.recipients}
     for recipient in mail.entry.envelope.recipients:
@@ -113,5 +101,5 @@ def _is_exit(hop: str) -> bool:
 
 def _list_refused(notes: Sequence[HistoryNote]) -> set[str]:
     """Return the recipients that the history names as refused in an attempt that others have passed."""
-    fates = (FATE.fullmatch(note.detail) for note in notes if note.event == DeliveryState.FAILED)
-    return {address for fate in fates if fate for address in fate["addresses"].split(", ")}
+    lines = (RecipientsLine.read(note.detail) for note in notes if note.event == HistoryEvent.FAILED)
+    return {address for line in lines if line for address in line.addresses}

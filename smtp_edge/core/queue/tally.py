@@ -25,6 +25,9 @@ from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later
 from smtp_edge.core.queue.selection import NULL_SENDER
 from smtp_edge.envelope import RefusedMail
@@ -53,8 +56,6 @@ FAILING = "failing_recipients"
 LATE_VOLUMES = "volumes"
 """The key of `Counts.further` that has the numbers of late outcomes."""
 EXPIRED = "still undelivered at the end of its lifetime in the queue"
-FAILED_ATTEMPT = "attempt"
-"""The event of the history line for an attempt that has delivered nothing."""
 _PEER = "peer:"
 _HOST = "host:"
 _VARIABLE = re.compile(r"[@\d]")
@@ -220,7 +221,7 @@ class Tally:
         if claim.entry.has_events:
             return
         for note in settlement.notes:
-            if note.event == FAILED_ATTEMPT and (provider := name_provider(note.hop)):
+            if note.event == HistoryEvent.ATTEMPT and (provider := name_provider(note.hop)):
                 self._touch_quarter(note.at).get_row(provider, note.at)[FAILED] += 1
         provider = name_provider(settlement.hop)
         whole = RecipientFate(settlement.state, settlement.reply, claim.delivery.recipients)

@@ -20,6 +20,10 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import HistoryNote, Key, to_us
+from smtp_edge.core.queue.history_lines import (
+    AdoptionLine,
+    HistoryEvent,
+)
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.core.queue.sql.wait_rows import add_hold
@@ -139,7 +143,7 @@ class SecondCopies:
 
     async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
         """End the messages that another node has taken over, except those that have come back here since."""
-        note = HistoryNote(self._clock(), "moved", detail=f"{GONE[WaitReason.TAKEN_OVER]}{relay}")
+        note = HistoryNote(self._clock(), HistoryEvent.MOVED, detail=f"{GONE[WaitReason.TAKEN_OVER]}{relay}")
         items = list(adoptions.items())
         lost: set[str] = set()
         async with self._handover:
@@ -163,7 +167,7 @@ class SecondCopies:
 
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
         """Add messages of another node to the queue, and have them delivered unless they need a hold."""
-        detail = f"from {state.owner_name}{', and held: the copy may be out of date' if state.held else ''}"
+        detail = str(AdoptionLine(state.owner_name, is_held=bool(state.held)))
         arrivals = [
             (
                 {
@@ -177,7 +181,9 @@ class SecondCopies:
         async with self._handover:
             if self.awaits_memos:
                 self._adopted.update(item.queue_id for item in messages)
-            added = await self._store.adopt(arrivals, HistoryNote(self._clock(), "adopted", detail=detail), received)
+            added = await self._store.adopt(
+                arrivals, HistoryNote(self._clock(), HistoryEvent.ADOPTED, detail=detail), received
+            )
         self._observer.taken_over(state.owner_name, added, done=False)
         if self.feed is not None:
             await self.feed.wait_until_caught_up()

@@ -20,6 +20,10 @@ import psycopg
 
 from router.policy import PolicyRefusal
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, KnownRequest, to_us
+from smtp_edge.core.queue.history_lines import (
+    AdoptionLine,
+    HistoryEvent,
+)
 from smtp_edge.core.queue.sql import requests
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
@@ -166,7 +170,7 @@ class TakeOver(Change[TakenOver]):
                 "ids": queue_ids,
                 "at": to_us(self.at),
                 "latest": to_us(self.at + self.pause_max),
-                "from": f"from {self.owner}",
+                "from": str(AdoptionLine(self.owner)),
                 "owner": self.owner,
                 "heir": self.heir,
             },
@@ -270,7 +274,7 @@ def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, a
     )
     totals.add(class_id, received_us, state, after)
     queue_id, _ = key
-    add_note(connection, queue_id, HistoryNote(at, after, detail=reason))
+    add_note(connection, queue_id, HistoryNote(at, HistoryEvent.RELAYED, detail=reason))
     finish_if_done(connection, totals, queue_id, at)
 
 
@@ -295,6 +299,6 @@ def hold_stopped(connection: Connection, _totals: TotalsChanges, own_name: str, 
                 due_at = NULL, {ADD_RESTORE_HOLD}
                 WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}', '{HELD}') RETURNING queue_id)
             INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
-            (to_us(note.at), note.event, note.detail),
+            (to_us(note.at), str(note.event), note.detail),
         ).rowcount
     return count

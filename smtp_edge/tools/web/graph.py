@@ -11,8 +11,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from statistics import fmean
 
+from router.hop_ids import name_hop
 from smtp_edge.admin.client.health import NodeState
-from smtp_edge.admin.wording import find_share, is_measured, name_hop, reword_routing
+from smtp_edge.admin.wording import find_share, is_measured, reword_routing
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.tools.web.nodes import Json
 from smtp_edge.tools.web.page_data import (

@@ -18,6 +18,9 @@ from router.waiting import WaitReason
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Settlement, plan_state
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.wait import FAILURES_MAX, ROUTE_FAILURES_MAX, Hold, Holder, Wait
 
@@ -47,7 +50,7 @@ def plan_fault(
         settlement = plan_failure_hold(waiting.claim, replace(wait, own_failures=0), words, count, at)
     else:
         pause = timedelta(seconds=min(FIRST_PAUSE_S, policy.first_s) if count == 1 else policy.pause_s(count - 1))
-        note = HistoryNote(at, "attempt", detail=words)
+        note = HistoryNote(at, HistoryEvent.ATTEMPT, detail=words)
         wait = replace(wait, own_failures=count)
         settlement = replace(plan_state(waiting.claim, DeliveryState.DEFERRED, note, wait), next_attempt_at=at + pause)
     settlement = replace(settlement, attempted=True, notes=(*waiting.notes, *settlement.notes))
@@ -57,7 +60,9 @@ def plan_fault(
 def plan_failure_hold(claim: Claim, wait: Wait, words: str, count: int, at: datetime) -> Settlement:
     """Build the queue update that holds a delivery, with the record `wait`, after `count` failures in a row."""
     hold = Hold(Holder.FAILURES, words=f"{words}, in {count} attempts")
-    return plan_state(claim, DeliveryState.HELD, HistoryNote(at, "held", detail=hold.words), wait.hold([hold]))
+    return plan_state(
+        claim, DeliveryState.HELD, HistoryNote(at, HistoryEvent.HELD, detail=hold.words), wait.hold([hold])
+    )
 
 
 def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: datetime) -> Settlement:
@@ -76,7 +81,7 @@ def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: date
     if left:
         return replace(settlement, hop=hop.id, recipients=left if accepted else None)
     reply = str(result.reply)
-    note = HistoryNote(at, "relayed", hop.id, reply, f"followed by an internal error: {reason}")
+    note = HistoryNote(at, HistoryEvent.RELAYED, hop.id, reply, f"followed by an internal error: {reason}")
     return replace(
         settlement,
         state=DeliveryState.RELAYED,

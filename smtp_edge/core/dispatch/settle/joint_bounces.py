@@ -18,8 +18,8 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import build_dsn
 from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
-from smtp_edge.core.dispatch.expand.expansion import plan_replacement
 from smtp_edge.core.dispatch.originator import Originator
+from smtp_edge.core.dispatch.settle.settlement import plan_replacement
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,
@@ -60,6 +60,7 @@ class Failures:
     entry: QueueEntry
     """The message that the bounce returns."""
     until_at: datetime
+    first_id: str
     queue_ids: set[str]
     """The ids of the message before and after the expansion of its aliases."""
     drafts: dict[Key, tuple[RecipientResult, ...]] = field(default_factory=dict)
@@ -103,14 +104,28 @@ class JointBounces:
         recipients_count = len(entry.envelope.recipients) + entry.other_recipients
         is_part = first_id != entry.queue_id or len(claim.delivery.recipients) < recipients_count
         if is_part and key not in self._open and len(self._open) < MESSAGES_MAX:
-            failures = Failures(claim, entry, self._context.clock() + GATHER, {first_id, entry.queue_id})
+            failures = Failures(claim, entry, self._context.clock() + GATHER, first_id, {first_id, entry.queue_id})
             if await self._may_fail_soon(failures) and key not in self._open:
                 self._open[key] = failures
                 self._context.tasks.spawn(self._gather(key, failures))
         return self._open.get(key)
 
     async def _may_fail_soon(self, failures: Failures) -> bool:
-        """Return True if another delivery of the message may end before the wait does.
+        """Return True if another delivery of the message, or of what its aliases have become, may end in time."""
+        try:
+            if await self._has_open_delivery(failures):
+                return True
+            history = await self._context.store.history(failures.first_id)
+            expansions = {queue_id for note in history.notes for queue_id in note.expanded_to} if history else set()
+            if expansions <= failures.queue_ids:
+                return False
+            failures.queue_ids |= expansions
+            return await self._has_open_delivery(failures)
+        except StoreError:
+            return False
+
+    async def _has_open_delivery(self, failures: Failures) -> bool:
+        """Return True if one of the known messages has another delivery that may end in time. Raises StoreError.
 
         Deferred deliveries count only if the first failure had been deferred too, as when the message expires.
         """
@@ -119,10 +134,7 @@ class JointBounces:
         awaits_other_routes = self._context.clock() < failures.until_at - GATHER + OTHER_ROUTES
         class_ids = () if awaits_other_routes else (first.delivery.class_id,)
         selection = Selection(queue_ids=tuple(sorted(failures.queue_ids)), class_ids=class_ids, states=states)
-        try:
-            found = (await self._context.store.find(selection, CHECKED_MAX)).found
-        except StoreError:
-            return False
+        found = (await self._context.store.find(selection, CHECKED_MAX)).found
         # With VERP, each delivery has a sender of its own.
         return any(
             other.key != first.key and other.entry.envelope.sender == first.entry.envelope.sender for other in found

@@ -20,6 +20,9 @@ from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.core.queue.entry import HistoryNote
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.queue_ids import RUN_BITS
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, split_pages
@@ -37,7 +40,7 @@ async def export_mail(store: DatabaseStore, path: Path, at: datetime) -> int:
         file.flush()
         await asyncio.to_thread(os.fsync, file.fileno())
         await asyncio.to_thread(sync_directory, path.parent)
-    note = HistoryNote(at, "removed", detail=f"{GONE[WaitReason.EXPORTED]}{path}")
+    note = HistoryNote(at, HistoryEvent.REMOVED, detail=f"{GONE[WaitReason.EXPORTED]}{path}")
     for start in range(0, len(written), STEP_COUNT_MAX):
         await store.give_up(dict(written[start : start + STEP_COUNT_MAX]), note, WaitReason.EXPORTED)
     return len(written)
@@ -79,7 +82,7 @@ async def import_mail(store: DatabaseStore, path: Path, at: datetime) -> tuple[i
     count = sum(1 for _ in _read(path))
     if store.runs is not None:
         await store.runs.begin(random.getrandbits(RUN_BITS))  # from now on the queue has mail that no memo knows
-    note = HistoryNote(at, "moved", detail=f"imported from {path}")
+    note = HistoryNote(at, HistoryEvent.MOVED, detail=f"imported from {path}")
     added = 0
     for page in split_pages(_read(path), PAGE_COUNT):
         # Mail that was taken over from this queue has moved on since, so it replaces what is still here.

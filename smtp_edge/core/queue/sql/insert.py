@@ -234,6 +234,6 @@ def build_note_row(queue_id: str, note: HistoryNote) -> Row:
     """Return the values of `NOTE_COLUMNS`, with texts cleaned and shortened. Most notes need neither."""
     whole = f"{note.event}{note.hop}{note.reply}{note.detail}"
     if len(whole) <= NOTE_CHARACTERS_MAX and clean_text(whole) is whole:
-        return queue_id, to_us(note.at), note.event, note.hop, note.reply, note.detail
-    texts = note.event, note.hop, note.reply, note.detail
+        return queue_id, to_us(note.at), str(note.event), note.hop, note.reply, note.detail
+    texts = str(note.event), note.hop, note.reply, note.detail
     return queue_id, to_us(note.at), *[clean_text(text)[:NOTE_CHARACTERS_MAX] for text in texts]

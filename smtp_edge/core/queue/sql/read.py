@@ -6,6 +6,9 @@ from datetime import datetime
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory, NewEntry
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.insert import accept_key, find_transfers
 from smtp_edge.core.queue.sql.moved import count_moved
@@ -60,11 +63,11 @@ def history(connection: Connection, name: str, find_file: FindFile) -> MessageHi
     ).fetchall()
     try:
         entry = decode_entry(row[:ENTRY_WIDTH], None, find_file)
-        received = HistoryNote(from_us(row[-1]), "received", detail=entry.client)
+        received = HistoryNote(from_us(row[-1]), HistoryEvent.RECEIVED, detail=entry.client)
         return MessageHistory(
             entry,
             tuple(decode_delivery(DeliveryRow(*columns)) for columns in deliveries),
-            (received, *(HistoryNote(from_us(at), *words) for at, *words in notes)),
+            (received, *(HistoryNote(from_us(at), HistoryEvent(event), *words) for at, event, *words in notes)),
         )
     except CorruptRow as error:
         raise StoreError(f"{queue_id} cannot be read: {error}") from error

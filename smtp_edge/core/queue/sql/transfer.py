@@ -15,6 +15,9 @@ from typing import Any, ClassVar, TypeAlias
 from router.priority import WEIGHTS
 from router.waiting import WaitReason
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody, set_adoptions
@@ -163,7 +166,7 @@ class AddMessages(Change[frozenset[str]]):
                 if received_as := _find_received_as(item, elsewhere):
                     delivery |= {"state": DeliveryState.RELAYED.value, "due_at": None, "in_doubt_hop": ""}
                     text = f"was received before as {received_as}"
-                    notes.append(build_note_row(queue_id, HistoryNote(self.note.at, "relayed", detail=text)))
+                    notes.append(build_note_row(queue_id, HistoryNote(self.note.at, HistoryEvent.RELAYED, detail=text)))
                     may_be_finished.append(queue_id)
                 rows.deliveries.append([delivery[name] for name in DELIVERY_NAMES.split(", ")])
                 totals.add(delivery["class_id"], delivery["received_at"], "", delivery["state"])

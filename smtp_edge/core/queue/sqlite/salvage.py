@@ -23,6 +23,9 @@ from msgspec.structs import astuple
 
 from smtp_edge.base.storage.spool import SPOOL
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery, QueueEntry
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, add_note, build_delivery_row
 from smtp_edge.core.queue.sql.rows import (
     CORRUPT,
@@ -238,7 +241,9 @@ class Salvage:
             self._insert("delivery", build_delivery_row(entry, delivery, HELD if whole else CORRUPT, 1, ""))
         if whole:
             self._report.held.append(f"{_name(entry)} to {', '.join(recipient.address for recipient in missing)}")
-            add_note(self._new, entry.queue_id, HistoryNote(self._at, "held", detail=f"by repair: {HELD_REASON}"))
+            add_note(
+                self._new, entry.queue_id, HistoryNote(self._at, HistoryEvent.HELD, detail=f"by repair: {HELD_REASON}")
+            )
 
     # -- mail data -----------------------------------------------------------------------------------------------------
 

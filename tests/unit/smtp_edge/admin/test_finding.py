@@ -27,6 +27,7 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry, Settlement
+from smtp_edge.core.queue.history_lines import AdoptionLine, ExpansionLine, NoticeLine, RecipientsLine
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sql.transfer import decode_data
@@ -188,7 +189,11 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
     new = arrive(two.a, "ann@example.net", state=DeliveryState.DEFERRED, hop="host:up", reply="451", notes=(attempt,))
     (copy,) = two.a.run(two.a.view.store.read_messages("", 1))
     later = now + timedelta(seconds=1)
-    two.b.run(two.b.view.store.adopt([(copy, decode_data(copy))], HistoryNote(later, "adopted", detail="from relay-a")))
+    two.b.run(
+        two.b.view.store.adopt(
+            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a")))
+        )
+    )
     given_up = HistoryNote(later + timedelta(seconds=1), "moved", detail="taken over by relay-b")
     two.a.run(two.a.view.store.give_up({new.entry.queue_id: 1}, given_up))
     expected = [("relay-a", "accepted"), ("relay-a", "attempt"), ("relay-b", "adopted"), ("relay-a", "moved")]
@@ -217,7 +222,11 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
     two.a.run(two.a.view.store.settle([replace(end, recipients=claim.delivery.recipients[1:])]))
     (copy,) = two.a.run(two.a.view.store.read_messages("", 1))
     later = now + timedelta(seconds=1)
-    two.b.run(two.b.view.store.adopt([(copy, decode_data(copy))], HistoryNote(later, "adopted", detail="from relay-a")))
+    two.b.run(
+        two.b.view.store.adopt(
+            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a")))
+        )
+    )
     two.a.run(two.a.view.store.give_up({new.entry.queue_id: 1}, HistoryNote(later, "moved", detail="taken over by b")))
     for two.dead in ("", "a"):
         (message,) = find_mail(two, pb.MailFilter()).messages
@@ -238,7 +247,7 @@ def test_mail_to_an_alias_has_the_fate_of_its_targets_at_any_relay(two: TwoNodes
     client = f"expansion of {alias.entry.queue_id}"
     targets = arrive(two.a, "ann@y.test", client=client, hop=f"peer:{PEER}", reply="250 Ok; backlog default=0")
     arrive(two.b, "ann@y.test", before=targets, state=DeliveryState.FAILED, hop="host:up", reply="550 no", notes=())
-    note = HistoryNote(now, "expanded", detail=f"by aliases to 1 recipients: {targets.entry.queue_id}")
+    note = HistoryNote(now, "expanded", detail=str(ExpansionLine("by aliases", 1, (targets.entry.queue_id,))))
     two.a.run(two.a.view.store.settle([build_end(claim, hop="", reply="expanded to 1 recipients", notes=(note,))]))
     (message,) = find_mail(two, pb.MailFilter(**wanted), with_events=True).messages
     assert (message.id, message.status, message.mixed) == (alias.entry.queue_id, "bounced", False)
@@ -266,9 +275,9 @@ def test_a_timeline_explains_partial_results_and_bounces(served: Served) -> None
     at = datetime.now(UTC)
     notes = (
         HistoryNote(at, "relayed", "host:up", "250 ok", "accepted up[192.0.2.1]:25 0.017s ; bob@x.test: 550 unknown"),
-        HistoryNote(at, "failed", "host:up", detail="delivery 0 to bob@x.test: 550 unknown"),
-        HistoryNote(at, "bounced", detail="DSN 10bURay217nnSOgz failed"),
-        HistoryNote(at, "bounced", detail="DSN 10bURay218nnSOgz delayed"),
+        HistoryNote(at, "failed", "host:up", detail=str(RecipientsLine(0, ("bob@x.test",), 0, "550 unknown"))),
+        HistoryNote(at, "bounced", detail=str(NoticeLine("10bURay217nnSOgz", ("failed",)))),
+        HistoryNote(at, "bounced", detail=str(NoticeLine("10bURay218nnSOgz", ("delayed",)))),
     )
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 ok", notes=notes)
     (message,) = find_mail(TwoNodes(served, served), pb.MailFilter(words=["bob@x.test"]), with_events=True).messages
@@ -311,7 +320,12 @@ def test_find_shows_the_status_of_each_recipient(served: Served) -> None:
     at = datetime.now(UTC)
     notes = (
         HistoryNote(at, "relayed", "host:up", "250 ok"),
-        HistoryNote(at, "failed", "host:up", detail="delivery 0 to bob@x.test: 550 unknown (about recipient: unknown)"),
+        HistoryNote(
+            at,
+            "failed",
+            "host:up",
+            detail=str(RecipientsLine(0, ("bob@x.test",), 0, "550 unknown", "about recipient: unknown")),
+        ),
     )
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 ok", notes=notes)
 

@@ -22,7 +22,10 @@ import msgspec
 
 from router.class_ids import DIRECT_PREFIX, MX_VIA
 from smtp_edge.core.queue.entry import HistoryNote, to_us
-from smtp_edge.core.queue.late_outcomes import PART, Later, list_events
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
+from smtp_edge.core.queue.late_outcomes import Later, list_events
 from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
 from smtp_edge.core.queue.selection import END
 from smtp_edge.core.queue.sql.changes import Change
@@ -31,7 +34,6 @@ from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, 
 from smtp_edge.core.queue.sql.insert import add_note, insert_into
 from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED, Row
 from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.tally import FAILED_ATTEMPT
 
 BLOCK_ENTRIES = 256
 """The most entries in a block. They are read in about two milliseconds."""
@@ -196,7 +198,7 @@ def build_attempt_test(wanted: AttemptFilter) -> tuple[str, list[Any]]:
     hops = ["lower(n.hop) = ?"] * len(wanted.providers) or ["substr(n.hop, 1, 5) = 'host:'"]
     if MX_VIA in wanted.providers or not wanted.providers:
         hops.append(f"substr(n.hop, 1, 3) = '{DIRECT_PREFIX}'")
-    events = f"'{FAILED_ATTEMPT}'" if wanted.failed else f"'{FAILED_ATTEMPT}', '{RELAYED}'"
+    events = f"'{HistoryEvent.ATTEMPT}'" if wanted.failed else f"'{HistoryEvent.ATTEMPT}', '{HistoryEvent.RELAYED}'"
     tests = [f"n.event IN ({events}) AND ({' OR '.join(hops)})"]
     values: list[Any] = [f"host:{name}" for name in wanted.providers]
     received = "(SELECT received_at FROM entry e WHERE e.queue_id = n.queue_id)"
@@ -265,7 +267,7 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     endings = _collect_endings({state for state, _ in deliveries}, events)
     if any(len(item.recipients) > 1 and item.queue_ids[0] in undelivered for item in mail):
         endings.add(SEVERAL)
-    parts = fetch_parts(connection, block) if PART in events else []
+    parts = fetch_parts(connection, block) if HistoryEvent.PART in events else []
     # The words of a reply are parts of it, and are not repeated.
     replies = [reply.lower() for _, reply in (*deliveries, *parts)]
     words = [replies if field is Field.REPLY else list_values(field, mail) for field in Field]
@@ -282,7 +284,7 @@ def _collect_endings(states: set[str], events: set[str]) -> set[str]:
 
 def fetch_parts(connection: Connection, span: Span) -> list[Row]:
     """Return the queue id and the reply for each further part of the messages that have left in parts."""
-    return fetch_texts(connection, "queue_id, reply", f"note WHERE {IN_SPAN} AND event = '{PART}'", span)
+    return fetch_texts(connection, "queue_id, reply", f"note WHERE {IN_SPAN} AND event = '{HistoryEvent.PART}'", span)
 
 
 def add_late_notes(connection: Connection, _totals: TotalsChanges, notes: Sequence[tuple[str, HistoryNote]]) -> None:

@@ -16,7 +16,9 @@ from smtp_edge.core.queue.entry import (
     QueuedDelivery,
     QueueEntry,
 )
-from smtp_edge.core.queue.late_outcomes import PART
+from smtp_edge.core.queue.history_lines import (
+    HistoryEvent,
+)
 from smtp_edge.core.queue.query import Query, Searchable
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.index import (
@@ -146,7 +148,7 @@ def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
     decoded = tuple(map(decode_delivery, rows))
     queue_id, origin, *_, document = entry
     facts = decode_searchable(queue_id, origin, document)
-    facts.replies = replies + tuple(reply for *_, event, _, reply, _ in notes if event == PART)
+    facts.replies = replies + tuple(reply for *_, event, _, reply, _ in notes if event == HistoryEvent.PART)
     in_order = sorted((at_us, rowid, texts) for _, at_us, rowid, *texts in notes)
-    history = (HistoryNote(from_us(at_us), *texts) for at_us, _, texts in in_order)
+    history = (HistoryNote(from_us(at_us), HistoryEvent(event), *texts) for at_us, _, (event, *texts) in in_order)
     return FoundMail(queue_id, facts, decode_entry(entry, None, Path), decoded, tuple(history))

@@ -14,6 +14,7 @@ from smtp_edge.core.dispatch.settle import joint_bounces
 from smtp_edge.features.applications.transport import Transport
 from tests.unit.smtp_edge.core.dispatch.expand.aliased_mail import GONE, ROOT, alias, bench_of
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, idle, message
+from tests.waiting import until
 
 UNKNOWN = "a@relay.test", "b@relay.test"
 
@@ -38,6 +39,22 @@ async def test_unknown_names_wait_for_the_refusal_of_a_slow_host(bench: Bench, o
         asyncio.get_running_loop().call_later(0.1, bench.client.gate.set)
         await idle(bench)
     assert list_bounces(bench) == [[*UNKNOWN, other]]
+
+
+async def test_a_failure_waits_for_an_alias_that_is_already_expanded(bench: Bench, monkeypatch) -> None:
+    write = joint_bounces.JointBounces.write
+
+    async def write_after_expansion(self, *given):
+        await until(lambda: bench.client.attempts)
+        await write(self, *given)
+        bench.client.gate.set()
+
+    monkeypatch.setattr(joint_bounces.JointBounces, "write", write_after_expansion)
+    bench.client.gate = asyncio.Event()
+    async with bench:
+        await bench.acceptor.accept(message(UNKNOWN[0], ROOT))
+        await idle(bench)
+    assert list_bounces(bench) == [[UNKNOWN[0], ROOT]]
 
 
 async def test_each_message_has_its_own_bounce(bench: Bench) -> None:

@@ -1,0 +1,198 @@
+"""Defines the events of a message's history, and the lines whose detail programs read.
+
+The detail is stored as text, which operators see and other releases read. Each kind of line therefore has its writer
+and its reader here, and all other code uses its fields. A reader must go on understanding what is already stored.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class HistoryEvent(enum.StrEnum):
+    """What a line of history records. The values are stored."""
+
+    RECEIVED = "received"
+    ATTEMPT = "attempt"
+    """An attempt has failed."""
+    RELAYED = "relayed"
+    TAKEN = "taken"
+    """A hop has accepted these recipients, and has left others of their delivery."""
+    PART = "part"
+    """The reply to a further transaction of an attempt, in releases before 0.8.0."""
+    DEFERRED = "deferred"
+    FAILED = "failed"
+    EXPIRED = "expired"
+    BOUNCED = "bounced"
+    """A notice has been written to the sender, or an operator has ordered a bounce."""
+    DROPPED = "dropped"
+    """A delivery has failed, and its sender is null."""
+    HELD = "held"
+    """A hold, or else a wait for a next hop (`is_wait`)."""
+    RELEASED = "released"
+    RETRIED = "retried"
+    EXPANDED = "expanded"
+    REMOVED = "removed"
+    MOVED = "moved"
+    REROUTED = "rerouted"
+    ADOPTED = "adopted"
+    """The message was taken over from a dead node."""
+    ENDED = "ended"
+    """The delivery had ended before a backup was restored."""
+    BOUNCED_LATER = "bounced-later"
+    BOUNCED_LATER_UNVERIFIED = "bounced-later (unverified)"
+    COMPLAINED = "complained"
+    COMPLAINED_UNVERIFIED = "complained (unverified)"
+
+    @classmethod
+    def _missing_(cls, value: object) -> HistoryEvent:
+        """Keep an event that only another release knows."""
+        event = str.__new__(cls, value)
+        event._name_ = "UNKNOWN"
+        event._value_ = str(value)
+        return event
+
+
+def is_wait(event: str, reply: str, detail: str) -> bool:
+    """Return True for a wait for a next hop. A real hold has no reply, and its detail says who holds the mail."""
+    return event == HistoryEvent.HELD and bool(reply or not detail)
+
+
+def strip_credit(text: str) -> str:
+    """Return a peer's reply, or a text that quotes it, without the credit, which is meant for the router."""
+    return re.sub(r"; backlog \S+=\d+(?: room=[\d,]+)?", "", text)
+
+
+# -- the reading of a reply, at the end of a line --
+
+_READING = re.compile(r" \((about [a-z-]+(?:: .*)?)\)$")
+
+
+def add_reading(text: str, reading: object) -> str:
+    """Append what a reply is about (`router.reading.Reading`), if that is known."""
+    return f"{text} ({reading})" if reading else text
+
+
+def split_reading(text: str) -> tuple[str, str]:
+    """Return a text without its reading, and the reading or an empty string."""
+    found = _READING.search(text)
+    return (text[: found.start()], found[1]) if found else (text, "")
+
+
+# -- the recipients of a TAKEN line --
+
+_ADDRESS = re.compile(r'(?:"(?:[^"\\]|\\.)*+"|[^ ])++')
+"""A quoted local part may contain spaces."""
+
+
+def write_taken(addresses: Iterable[str]) -> str:
+    return " ".join(addresses)
+
+
+def read_taken(detail: str) -> list[str]:
+    return _ADDRESS.findall(detail)
+
+
+class AttemptLine(NamedTuple):
+    """How an attempt has ended."""
+
+    kind: str
+    """The value of its `OutcomeKind`."""
+    circumstances: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.circumstances}" if self.circumstances else str(self.kind)
+
+    @classmethod
+    def read(cls, detail: str) -> AttemptLine:
+        kind, _, circumstances = detail.partition(" ")
+        return cls(kind, circumstances)
+
+
+_RECIPIENTS = re.compile(r'delivery (\d+) to ((?>"(?:[^"\\]|\\.)*+"|.)*?)(?: and (\d+) more)?: (.*)')
+
+
+class RecipientsLine(NamedTuple):
+    """Names those recipients of the delivery `copy` who have got one negative reply."""
+
+    copy: int
+    addresses: tuple[str, ...]
+    unnamed_count: int
+    reply: str
+    reading: str = ""
+
+    def describe(self) -> str:
+        """Name the recipients and their reply."""
+        more = f" and {self.unnamed_count} more" if self.unnamed_count else ""
+        return add_reading(f"{', '.join(self.addresses)}{more}: {self.reply}", self.reading)
+
+    def __str__(self) -> str:
+        return f"delivery {self.copy} to {self.describe()}"
+
+    @classmethod
+    def read(cls, detail: str) -> RecipientsLine | None:
+        found = _RECIPIENTS.fullmatch(detail)
+        if found is None:
+            return None
+        copy, names, more, reply = found.groups()
+        addresses = tuple(name.removesuffix(",") for name in _ADDRESS.findall(names))
+        return cls(int(copy), addresses, int(more or 0), *split_reading(reply))
+
+
+class NoticeLine(NamedTuple):
+    """Names a bounce or another notice to the sender, with its actions (RFC 3464)."""
+
+    queue_id: str
+    actions: tuple[str, ...]
+
+    @property
+    def is_bounce(self) -> bool:
+        return "failed" in self.actions
+
+    def __str__(self) -> str:
+        return f"DSN {self.queue_id} {' '.join(self.actions)}"
+
+    @classmethod
+    def read(cls, detail: str) -> NoticeLine | None:
+        found = re.fullmatch(r"DSN (\S+) (.*)", detail)
+        return cls(found[1], tuple(found[2].split())) if found else None
+
+
+_NO_MESSAGES = "nothing is sent on"
+
+
+class ExpansionLine(NamedTuple):
+    """Names the messages that have replaced a delivery."""
+
+    cause: str
+    recipient_count: int
+    queue_ids: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.cause} to {self.recipient_count} recipients: {' '.join(self.queue_ids) or _NO_MESSAGES}"
+
+    @classmethod
+    def read(cls, detail: str) -> ExpansionLine | None:
+        found = re.fullmatch(r"(.*) to (\d+) recipients: (.*)", detail)
+        return cls(found[1], int(found[2]), tuple(found[3].removesuffix(_NO_MESSAGES).split())) if found else None
+
+
+_OUTDATED = ", and held: the copy may be out of date"
+
+
+class AdoptionLine(NamedTuple):
+    """Names the dead node from which a message was taken over."""
+
+    former_owner: str
+    is_held: bool = False
+
+    def __str__(self) -> str:
+        return f"from {self.former_owner}{_OUTDATED if self.is_held else ''}"
+
+    @classmethod
+    def read(cls, detail: str) -> AdoptionLine | None:
+        found = re.match(r"from ([^\s,]+)", detail)
+        return cls(found[1], detail.endswith(_OUTDATED)) if found else None
