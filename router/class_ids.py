@@ -17,7 +17,8 @@ def split_class_id(class_id: str) -> tuple[str, int]:
 def name_route(class_id: str) -> str:
     """Return what people are shown for a class: `default`, or `default (over 40 MiB)` for the route's large mail."""
     name, above_bytes = split_class_id(class_id)
-    if not above_bytes:
-        return name
-    size = f"{round(above_bytes / 2**20, 1):g} MiB" if above_bytes >= 2**20 else f"{above_bytes} bytes"
-    return f"{name} (over {size})"
+    return f"{name} (over {name_size(above_bytes)})" if above_bytes else name
+
+
+def name_size(size_bytes: int) -> str:
+    return f"{round(size_bytes / 2**20, 1):g} MiB" if size_bytes >= 2**20 else f"{size_bytes} bytes"

@@ -7,13 +7,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from router.class_ids import split_class_id
 from router.hop_ids import name_hop
 from router.settings import BACKUP_COST
 from smtp_edge.base.monitoring.amounts import count_of, duration
 from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding, Level
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.history_lines import (
+    AttemptLine,
+    HistoryEvent,
+    add_reading,
     is_wait,
+    split_reading,
+    strip_credit,
 )
 
 if TYPE_CHECKING:
@@ -47,6 +53,15 @@ RULES = {
     "hold: pinned to an exit, not due": "it is pinned to a host, and its next attempt is not due",
 }
 """Sentences for the router's short names of why it chooses a next hop, or lets mail wait. Programs get the names."""
+FAILURES = {
+    "message-refused": "the message was refused",
+    "hop-tempfail": "the session was refused",
+    "login-refused": "the login was refused",
+    "connect-failed": "no connection",
+    "tls-failed": "TLS failed",
+    "in-doubt": "no final reply",
+}
+"""Words for the kinds of failed attempts whose names do not explain themselves."""
 TIER_STATES = {"first": "is in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
 _RULE = re.compile(rf"(?:^|(?<=^no next hop has accepted it: ))(?:(?:{'|'.join(RULES)})(?=$|[,;]| \()|hold: )")
 _HOP_ID = re.compile(r"(?<![\w.-])(?:host|peer):\w+")
@@ -79,10 +94,25 @@ def reword_routing(text: str, names: Mapping[str, str] | None = None) -> str:
     The prefix `hold:` is dropped, because it would suggest that the mail is held. A remote server's reply stays as
     it is. `names` is as for `name_hop`.
     """
+    text, reading = split_reading(strip_credit(text))
+    text = add_reading(text, reword_reading(reading))
     text = text.replace("waits for an exit that can take it: ", "waits for a host that can take it: ")
     text = _RULE.sub(lambda found: RULES.get(found[0], ""), text)
     end = reply.start() if (reply := _REPLY.search(text)) else len(text)
     return _HOP_ID.sub(lambda found: name_hop(found[0], names), text[:end]) + text[end:]
+
+
+def reword_reading(reading: str) -> str:
+    """Return what a reply is about, in plain words if that is not known."""
+    return "the reply names no known cause" if reading.startswith("about unknown") else reading
+
+
+def _reword_attempt(detail: str) -> str:
+    detail, reading = split_reading(detail)
+    line = AttemptLine.read(detail)
+    if line.kind in FAILURES:
+        detail = ", ".join(filter(None, (FAILURES[line.kind], line.circumstances)))
+    return add_reading(detail, reword_reading(reading))
 
 
 def name_event(note: pb.HistoryNote | pb.MailEvent) -> str:
@@ -96,6 +126,8 @@ def reword_note(note: pb.HistoryNote | pb.MailEvent) -> None:
     if event != note.event and note.detail:
         note.reply = note.detail
         note.detail = ""
+    if event == HistoryEvent.ATTEMPT:
+        note.detail = _reword_attempt(note.detail)
     note.event = event
     note.reply = reword_routing(note.reply)
 
@@ -111,6 +143,7 @@ def reword_found(message: pb.FoundMessage) -> None:
         outcome.cause = reword_routing(outcome.cause)
     for event in message.timeline:
         reword_note(event)
+        event.reading = reword_reading(event.reading)
 
 
 def join_causes(texts: Iterable[str]) -> str:
@@ -157,6 +190,11 @@ def describe_backlog(route: pb.RouteEntry) -> str:
     if exits:
         return f"mail waits for room at {exits}; {when}"
     return when if count >= BACKLOG_MIN_S * mps and any(hop.verdict == "chosen" for hop in route.next_hops) else ""
+
+
+def omit_idle_sizes(routes: Iterable[pb.RouteEntry]) -> list[pb.RouteEntry]:
+    """Return the classes without those of large messages in which no mail waits."""
+    return [route for route in routes if route.backlog or not split_class_id(route.class_id)[1]]
 
 
 def describe_tiers(route: pb.RouteEntry) -> str:

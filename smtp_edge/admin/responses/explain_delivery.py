@@ -41,7 +41,7 @@ ORDERS = (HistoryEvent.HELD, HistoryEvent.RELEASED)
 NEEDS = {
     CandidateVerdict.CHOSEN: "",
     CandidateVerdict.OUTRANKED: "its turn",
-    CandidateVerdict.NO_GAIN: "a shorter path to a host of the route, or that the shorter paths are full",
+    CandidateVerdict.NO_GAIN: "to be a quicker way out than those in use",
     CandidateVerdict.NO_SLOT: "room for another message",
     CandidateVerdict.NO_ROOM: "room for another message",
     CandidateVerdict.EDGE_DOWN: "to answer the next probe",

@@ -89,7 +89,7 @@ def verdict(engine: RoutingEngine, hop: Hop, class_id: str = CLASS) -> tuple[Can
         (
             RoutePolicy(above_bytes=100),
             Terms(size_bytes_max=100),
-            PolicyRefusal("size above 100 bytes", "it takes at most 100"),
+            PolicyRefusal("mail over 100 bytes", "too large for its limit of 100 bytes"),
         ),
         (RoutePolicy(above_bytes=100), Terms(size_bytes_max=101), None),
         (RoutePolicy(above_bytes=100), NO_TERMS, None),
@@ -343,7 +343,7 @@ def test_large_mail_goes_where_it_fits_also_through_other_relays() -> None:
     assert usable_hops(engine, large) == ["host:b", peer(2).id]
     assert verdict(engine, host("a"), large) == (
         CandidateVerdict.POLICY,
-        f"size above {MIB} bytes: it takes at most {MIB}",
+        "mail over 1 MiB: too large for its limit of 1 MiB",
     )
     assert engine.views.get_class(huge).too_large
     assert not engine.views.get_class(large).too_large
