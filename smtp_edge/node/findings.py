@@ -10,7 +10,7 @@ from datetime import datetime
 import structlog
 
 from smtp_edge.base.monitoring.findings import Finding
-from smtp_edge.control.facts import Bounds, Facts
+from smtp_edge.control.facts import Bounds, HealthInputs
 from smtp_edge.control.judge import DEFAULT_BOUNDS, judge
 
 log = structlog.get_logger()
@@ -24,7 +24,7 @@ PER_SUBJECT_S = 0.02
 class Findings:
     """The findings of one node. Whoever asks gets fresh ones, and the log gets the changes at the same moment."""
 
-    def __init__(self, read_facts: Callable[[], Facts], clock: Callable[[], datetime]) -> None:
+    def __init__(self, read_facts: Callable[[], HealthInputs], clock: Callable[[], datetime]) -> None:
         self._read_facts = read_facts
         self._clock = clock
         self._known: dict[str, Finding] = {}

@@ -41,7 +41,7 @@ from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.envelope import Client, ReceivedMessage
-from smtp_edge.features.feedback.report import Report
+from smtp_edge.features.feedback.report import FeedbackReport
 from smtp_edge.features.senders.stops import StopError
 from smtp_edge.node.errors import NodeError
 from smtp_edge.node.node import Node
@@ -374,7 +374,7 @@ class SimulatedRelay:
                 return refusal
         return await self.call(partial(_receive, message))
 
-    async def take_report(self, report: Report) -> bool:
+    async def take_report(self, report: FeedbackReport) -> bool:
         """Post a report to the relay's webhook, and return True if the relay has stored it."""
         return bool(await self.call(partial(_store_report, report)))
 
@@ -493,7 +493,7 @@ async def _receive(message: ReceivedMessage, node: Node) -> Reply:
     return await node.acceptor.accept(message)
 
 
-async def _store_report(report: Report, node: Node) -> bool:
+async def _store_report(report: FeedbackReport, node: Node) -> bool:
     try:
         await node.feedback.store([report])
     except WebhookRefusal:

@@ -1,4 +1,4 @@
-"""The admin calls that tell of past outages: from this node's logbook, and merged from those of all nodes."""
+"""The admin calls that tell of past outages: from this node's outage log, and merged from those of all nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from smtp_edge.admin.client.connection import READER_HEADER
 from smtp_edge.admin.client.outages import DAY_S, OUTAGES_MAX, add_counts, merge_sightings, plan_counts, plan_sightings
 from smtp_edge.base.monitoring.histogram import BUCKETS
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.logbook import Page, Summary, count_mail, find_quarter, join_spells
+from smtp_edge.core.queue.outage_log import Page, Summary, count_mail, find_quarter, join_spells
 from smtp_edge.node.events import NamedEvent
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -40,9 +40,9 @@ async def list_outages(node: Node, request: pb.ListOutagesRequest) -> pb.ListOut
     name = node.settings.node.name
     others = _list_others(node.gossip.members())
     first = plan_sightings(since_s, until_s)
-    logbooks = [NodeAnswer(name, await list_sightings.function(node, first))]
-    logbooks += await _ask(node, others, "ListSightings", first, pb.ListSightingsResponse.FromString)
-    merged = await asyncio.to_thread(merge_sightings, logbooks, since_s, until_s)
+    outage_logs = [NodeAnswer(name, await list_sightings.function(node, first))]
+    outage_logs += await _ask(node, others, "ListSightings", first, pb.ListSightingsResponse.FromString)
+    merged = await asyncio.to_thread(merge_sightings, outage_logs, since_s, until_s)
     if merged.outages:
         second = plan_counts(merged)
         others = [member for member in others if member.name in merged.nodes]
@@ -56,8 +56,8 @@ async def list_outages(node: Node, request: pb.ListOutagesRequest) -> pb.ListOut
 async def list_sightings(node: Node, request: pb.ListSightingsRequest) -> pb.ListSightingsResponse:
     """List what this node has seen in the quarters of an hour that touch a period."""
     _check_period(request.since_unix_s, request.until_unix_s)
-    last_look_s = node.store.finder.logbook.last_look_s
-    return convert_logbook(await _read_summaries(node, request.since_unix_s, request.until_unix_s), last_look_s)
+    last_look_s = node.store.finder.outage_log.last_look_s
+    return convert_outage_log(await _read_summaries(node, request.since_unix_s, request.until_unix_s), last_look_s)
 
 
 @reads
@@ -85,12 +85,12 @@ async def recall_outages(node: Node) -> list[NamedEvent]:
     """Return an event for each outage that this node saw before its start, the oldest first."""
     name = node.settings.node.name
     until_s = node.events.began_at.timestamp()
-    logbook = pb.ListSightingsResponse()
+    outage_log = pb.ListSightingsResponse()
     with contextlib.suppress(StoreError, TimeoutError):
         async with asyncio.timeout(RECALL_S):
-            logbook = await list_sightings.function(node, plan_sightings(0, until_s))
+            outage_log = await list_sightings.function(node, plan_sightings(0, until_s))
     events = []
-    for outage in reversed(merge_sightings([NodeAnswer(name, logbook)], 0, until_s).outages):
+    for outage in reversed(merge_sightings([NodeAnswer(name, outage_log)], 0, until_s).outages):
         if outage.subject:
             text = ": ".join(filter(None, (outage_words.summarise(outage), outage_words.describe_reason(outage))))
             event = GossipEvent(EventKind.OUTAGE, node.identity.node_id, text)
@@ -98,7 +98,7 @@ async def recall_outages(node: Node) -> list[NamedEvent]:
     return events
 
 
-def convert_logbook(pages: Iterable[Summary], last_look_s: float) -> pb.ListSightingsResponse:
+def convert_outage_log(pages: Iterable[Summary], last_look_s: float) -> pb.ListSightingsResponse:
     """Return the sightings on some pages. Those that reach the node's last look go on."""
     response = pb.ListSightingsResponse()
     for spell in join_spells(pages):
@@ -133,7 +133,7 @@ async def _read_summaries(node: Node, since_s: float, until_s: float) -> list[Su
     """Return the summaries of the pages that touch a period, as far as the history reaches."""
     now_s = node.context.clock().timestamp()
     start_s = find_quarter(max(since_s, now_s - node.settings.queue.report_s))
-    return await node.store.finder.read_logbook(Summary, start_s, math.ceil(min(until_s, now_s)) + 1)
+    return await node.store.finder.read_outage_log(Summary, start_s, math.ceil(min(until_s, now_s)) + 1)
 
 
 async def _read_pages(node: Node, ends_s: Sequence[float]) -> list[Summary]:
@@ -142,7 +142,7 @@ async def _read_pages(node: Node, ends_s: Sequence[float]) -> list[Summary]:
     cut = set(map(find_quarter, ends_s)).intersection(page.start_s for page in pages)
     pages = [page for page in pages if page.start_s not in cut]
     for start_s in cut:
-        pages += await node.store.finder.read_logbook(Page, start_s, start_s + 1)
+        pages += await node.store.finder.read_outage_log(Page, start_s, start_s + 1)
     return pages
 
 

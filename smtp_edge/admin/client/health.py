@@ -16,7 +16,7 @@ from router.hop_ids import name_hop
 from smtp_edge.admin.client.answers import Failure, NodeAnswer, list_named_values
 from smtp_edge.admin.wording import omit_events, read_findings
 from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, UNKNOWN, WARNING, Cause, Finding, Level, merge_findings
-from smtp_edge.control.facts import Bounds, Certificate, Exit, Facts, Member, Route
+from smtp_edge.control.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
 from smtp_edge.control.judge import DEFAULT_BOUNDS, DIFFERENCES, judge
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -131,14 +131,14 @@ def _list_findings(name: str, state: NodeState, bounds: Bounds) -> list[Finding]
     return [replace(finding, nodes=(name or status.name,)) for finding in findings]
 
 
-def _read_earlier_release(state: NodeState) -> Facts:
+def _read_earlier_release(state: NodeState) -> HealthInputs:
     """Convert the responses of a node that does not judge itself into the facts that `judge` needs."""
     status = state.status
     queue = state.queue
     resources = status.room
     rows = {row.class_id: row.next_hops for row in state.routes.routes}
     backlogs = {item.class_id: item for item in queue.classes}
-    return Facts(
+    return HealthInputs(
         name=status.name,
         problems=[
             Finding(

@@ -1,4 +1,4 @@
-"""Merges the logbooks of several nodes into one list of outages, and the availability of each provider.
+"""Merges the outage logs of several nodes into one list of outages, and the availability of each provider.
 
 That takes two rounds of calls, because the node that takes over the mail need not have seen the outage:
 
@@ -33,7 +33,7 @@ from smtp_edge.admin.client.cluster import Ask
 from smtp_edge.admin.client.node_client import NodeClient
 from smtp_edge.admin.client.search import Nodes
 from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S
-from smtp_edge.core.queue.logbook import BLIND_S, FLAP_S, Kind
+from smtp_edge.core.queue.outage_log import BLIND_S, FLAP_S, Kind
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 OUTAGES_MAX = 200
@@ -57,7 +57,7 @@ UNOBSERVED = "unobserved"
 """The kind of an entry for a period in which no node that has answered was running."""
 HOST = "host:"
 
-Logbooks = Sequence[NodeAnswer[pb.ListSightingsResponse]]
+OutageLogs = Sequence[NodeAnswer[pb.ListSightingsResponse]]
 
 
 class _Seen(NamedTuple):
@@ -90,7 +90,7 @@ def gather_outages(
     return merged
 
 
-def gather_sightings(cluster: Nodes, since_s: float, until_s: float, missing: Mapping[str, str]) -> Logbooks:
+def gather_sightings(cluster: Nodes, since_s: float, until_s: float, missing: Mapping[str, str]) -> OutageLogs:
     """Make the first round of calls. Blocks."""
     request = plan_sightings(since_s, until_s)
     return _ask_remaining(cluster, lambda client: client.ListSightings(request), missing)
@@ -116,9 +116,9 @@ def plan_sightings(since_s: float, until_s: float) -> pb.ListSightingsRequest:
     return pb.ListSightingsRequest(since_unix_s=max(0.0, since_s - MARGIN_S), until_unix_s=until_s + MARGIN_S)
 
 
-def merge_sightings(logbooks: Logbooks, since_s: float, until_s: float) -> pb.ListOutagesResponse:
+def merge_sightings(outage_logs: OutageLogs, since_s: float, until_s: float) -> pb.ListOutagesResponse:
     """Return the outages that touch a period, the latest first, and the availability of the providers in it."""
-    subjects = _sort_sightings(logbooks)
+    subjects = _sort_sightings(outage_logs)
     outages = [outage for outage in _list_outages(subjects) if _overlap_s(outage, since_s, until_s) >= 0]
     outages.sort(key=lambda outage: (not outage.ongoing, not outage.waiting_max, -outage.out_s))
     _assign_stops(outages[:OUTAGES_MAX])
@@ -128,21 +128,21 @@ def merge_sightings(logbooks: Logbooks, since_s: float, until_s: float) -> pb.Li
         outages=sorted(outages[:OUTAGES_MAX], key=lambda outage: -outage.since_unix_s),
         omitted=len(outages[OUTAGES_MAX:]),
         providers=_divide_period(subjects, since_s, until_s),
-        nodes=[name for name, _ in list_named_values(logbooks)],
-        missing=describe_missing(logbooks),
+        nodes=[name for name, _ in list_named_values(outage_logs)],
+        missing=describe_missing(outage_logs),
         delay_bounds_s=DELAY_BOUNDS_S,
     )
 
 
-def compute_availability(logbooks: Logbooks, since_s: float, until_s: float) -> Iterator[pb.Availability]:
+def compute_availability(outage_logs: OutageLogs, since_s: float, until_s: float) -> Iterator[pb.Availability]:
     """Divide a period for each provider into the times in which it was available, out and unknown."""
-    return _divide_period(_sort_sightings(logbooks), since_s, until_s)
+    return _divide_period(_sort_sightings(outage_logs), since_s, until_s)
 
 
-def list_observed(logbooks: Logbooks, since_s: float, until_s: float) -> dict[str, list[tuple[float, float]]]:
+def list_observed(outage_logs: OutageLogs, since_s: float, until_s: float) -> dict[str, list[tuple[float, float]]]:
     """Return the parts of a period in which the state of each subject was known."""
     observed: dict[str, list[tuple[float, float]]] = defaultdict(list)
-    for subject, kinds in sorted(_sort_sightings(logbooks).items()):
+    for subject, kinds in sorted(_sort_sightings(outage_logs).items()):
         if all(seen.until_s < since_s for sightings in kinds.values() for seen in sightings):
             continue
         parts = observed[subject]
@@ -225,11 +225,11 @@ def add_deliveries(items: Iterable[pb.Delivered]) -> list[pb.Delivered]:
     return sorted(delivered, key=lambda item: -item.recipients)
 
 
-def _sort_sightings(logbooks: Logbooks) -> dict[str, defaultdict[str, list[_Seen]]]:
+def _sort_sightings(outage_logs: OutageLogs) -> dict[str, defaultdict[str, list[_Seen]]]:
     """Return the sightings by subject and kind. The failures of single links have the kind `LINK`."""
     subjects: dict[str, defaultdict[str, list[_Seen]]] = defaultdict(lambda: defaultdict(list))
-    for node, logbook in list_named_values(logbooks):
-        for item in logbook.sightings:
+    for node, outage_log in list_named_values(outage_logs):
+        for item in outage_log.sightings:
             since_s = item.since_unix_s
             until_s = item.until_unix_s
             proven_s = max(since_s, until_s - item.untested_s)

@@ -22,7 +22,7 @@ from smtp_edge.cli.shared.common import (
 )
 
 if TYPE_CHECKING:
-    from smtp_edge.tools.postfix_import.report import Report
+    from smtp_edge.tools.postfix_import.report import ImportReport
 
 
 def _parse_address(text: str) -> str:
@@ -132,7 +132,7 @@ def _build_node_name(hostname: str) -> str:
     return name[:63] or "relay"
 
 
-def _format_json(report: Report, config: Path | None, problems: list[str], warnings: list[str]) -> str:
+def _format_json(report: ImportReport, config: Path | None, problems: list[str], warnings: list[str]) -> str:
     """Format the result for `--json`. `config` is the file that was written, or None after a trial."""
     from smtp_edge.tools.postfix_import.report import Outcome
 

@@ -41,7 +41,7 @@ class Order(msgspec.Struct, frozen=True):
     """Identifies a command that gives the same order to several nodes."""
 
 
-class Valid(NamedTuple):
+class OrderInForce(NamedTuple):
     """The order about a host or a class that is valid at one node."""
 
     order: Order
@@ -60,17 +60,17 @@ def compute_version(facts: Facts, kinds: Collection[str], key: str, wall: float)
     return max([wall, *(facts[kind, key].version + STEP_S for kind in kinds if (kind, key) in facts)])
 
 
-def find_valid(facts: Facts, kind: str, node: str) -> dict[str, Valid]:
+def find_valid(facts: Facts, kind: str, node: str) -> dict[str, OrderInForce]:
     """Return the valid order of a kind at the node with this name, by the name of the host or class."""
     shared = dict(_list_orders(facts, kind))
-    valid = {fact.key: Valid(order, fact.expires_s, is_for_cluster=True) for fact, order in shared.items()}
+    valid = {fact.key: OrderInForce(order, fact.expires_s, is_for_cluster=True) for fact, order in shared.items()}
     for fact, order in _list_orders(facts, name_own_kind(kind, node)):
         of_cluster = valid.get(fact.key)
         if of_cluster is None:
-            valid[fact.key] = Valid(order, fact.expires_s, is_for_cluster=False)
+            valid[fact.key] = OrderInForce(order, fact.expires_s, is_for_cluster=False)
         elif fact.version > facts[kind, fact.key].version:
             agrees = (order.is_active, order.hop) == (of_cluster.order.is_active, of_cluster.order.hop)
-            valid[fact.key] = Valid(order, fact.expires_s, is_for_cluster=agrees)
+            valid[fact.key] = OrderInForce(order, fact.expires_s, is_for_cluster=agrees)
     return valid
 
 

@@ -76,7 +76,7 @@ class Line:
     """The monotonic time at which the line last moved, or since which its first delivery has waited."""
     deliveries: deque[WaitingDelivery] = field(default_factory=deque)
     extends_to_disk: bool = False
-    """True if the line has a share of memory of its own, beyond which it continues on disk (`schedule.overspill`)."""
+    """True if the line has a share of memory of its own, beyond which it continues on disk (`schedule.spill`)."""
     round: int = 0
     """The latest round from which a delivery was attempted."""
     _last_rounds: dict[int, int] = field(default_factory=dict)

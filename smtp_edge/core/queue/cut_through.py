@@ -45,7 +45,7 @@ from smtp_edge.core.queue.entry import (
     DeliveryState,
     Key,
     NewEntry,
-    RecipientFate,
+    RecipientOutcome,
     Settlement,
     claim_fresh,
 )
@@ -545,7 +545,7 @@ def _is_refusal(settlement: Settlement) -> bool:
     )
 
 
-def _are_all_relayed(fates: Iterable[RecipientFate]) -> bool:
+def _are_all_relayed(fates: Iterable[RecipientOutcome]) -> bool:
     return all(fate.state is IS_RELAYED for fate in fates)
 
 

@@ -24,7 +24,7 @@ from router.waiting import AND, describe_failure
 from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
-from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientOutcome, Settlement
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
@@ -224,7 +224,7 @@ class Tally:
             if note.event == HistoryEvent.ATTEMPT and (provider := name_provider(note.hop)):
                 self._touch_quarter(note.at).get_row(provider, note.at)[FAILED] += 1
         provider = name_provider(settlement.hop)
-        whole = RecipientFate(settlement.state, settlement.reply, claim.delivery.recipients)
+        whole = RecipientOutcome(settlement.state, settlement.reply, claim.delivery.recipients)
         for fate in settlement.fates or (whole,):
             count = len(fate.recipients)
             if fate.state is DeliveryState.DEFERRED:
@@ -245,7 +245,7 @@ class Tally:
                 "deferral_reasons", [_generalise_cause(cause)] * len(claim.delivery.recipients)
             )
 
-    def _add_deferral(self, settlement: Settlement, fate: RecipientFate, at: datetime) -> None:
+    def _add_deferral(self, settlement: Settlement, fate: RecipientOutcome, at: datetime) -> None:
         """Count deferred recipients, with their reason unless `add_cause` has just counted that."""
         quarter = self._touch_quarter(at)
         quarter.volumes["deferred"] += len(fate.recipients)
@@ -272,7 +272,7 @@ class Tally:
             if is_hard:
                 self._add_to_shares(Share.BOUNCED, entry, outcome.hop, 1, quarter)
 
-    def _add_bounces(self, claim: Claim, settlement: Settlement, fate: RecipientFate, at: datetime) -> None:
+    def _add_bounces(self, claim: Claim, settlement: Settlement, fate: RecipientOutcome, at: datetime) -> None:
         """Count recipients that have failed or expired, and for the shares those whom an exit has refused."""
         count = len(fate.recipients)
         reason = EXPIRED if fate.state is DeliveryState.EXPIRED else fate.reply

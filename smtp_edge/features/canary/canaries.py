@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from gossip.durable_file import replace_file
 from gossip.linkstate import NodeId, Snapshot
-from gossip.status import Standing
+from gossip.status import MembershipView
 from gossip.transport.local_member import Gossip
 from router.addresses import canonical_address
 from router.decision import ACCEPTED, Hop, HopKind
@@ -44,7 +44,7 @@ from smtp_edge.features.canary.outages import update_outages
 from smtp_edge.features.canary.plan import Plan, build_plan
 from smtp_edge.features.canary.post import Post
 from smtp_edge.features.canary.reader import MailboxReader
-from smtp_edge.features.canary.record import Arrival, Canary, HostRecord, Outage, Report, parse_report
+from smtp_edge.features.canary.record import Arrival, Canary, CanaryReport, HostRecord, Outage, parse_report
 from smtp_edge.features.canary.watch import Watch
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.message.message import Content
@@ -67,7 +67,7 @@ class _Advertised(NamedTuple):
     """The report of another node, with the text from which it was parsed."""
 
     text: str
-    report: Report
+    report: CanaryReport
 
 
 class Canaries:
@@ -163,7 +163,7 @@ class Canaries:
 
     async def _save(self, path: Path) -> None:
         """Store the records, so that a host stays set aside and judged when all nodes start again."""
-        report = Report(dict(self._records), known_keys=self._known_keys, outages=self.outages)
+        report = CanaryReport(dict(self._records), known_keys=self._known_keys, outages=self.outages)
         if report != self._saved:
             self._saved = report
             try:
@@ -209,7 +209,7 @@ class Canaries:
         if set_aside != self._set_aside:
             self._set_aside = set_aside
             self._routing.set_aside([_hop(name) for name in sorted(set_aside)])
-        report = Report(self._records, self._key, tuple(self._find_links()), self._reader.can_read)
+        report = CanaryReport(self._records, self._key, tuple(self._find_links()), self._reader.can_read)
         self._gossip.canaries = report.encode() if self._settings is not None and self._settings.canary.to else ""
 
     def _find_links(self) -> dict[str, MeasuredLink]:
@@ -244,7 +244,7 @@ class Canaries:
             if name in links:
                 self._send_due(settings, links[name], plan, now, is_sender=name not in sent_by_others)
 
-    def _update_hosts(self, settings: Settings, reports: Iterable[Report]) -> None:
+    def _update_hosts(self, settings: Settings, reports: Iterable[CanaryReport]) -> None:
         """Keep a record for exactly the hosts that are configured here or that another node sends canaries through."""
         known = self._records.keys() & {host.name for host in settings.smart_host}  # also those left out for now
         wanted = self._names.union(known, *(report.sends for report in reports))
@@ -419,26 +419,26 @@ def _hop(name: str) -> Hop:
     return Hop(HopKind.SMART_HOST, name)
 
 
-def _find_lost(standing: Standing) -> set[NodeId]:
+def _find_lost(standing: MembershipView) -> set[NodeId]:
     """Return the nodes that are unreachable although they may be running."""
     return standing.away_s.keys() - standing.stopped
 
 
-def _measure_silence(standing: Standing, now: float) -> float:
+def _measure_silence(standing: MembershipView, now: float) -> float:
     """Return the longest time for which a node has not been heard; infinite if one is unreachable."""
     if _find_lost(standing):
         return math.inf
     return now - min(standing.heard_at.values(), default=now)
 
 
-def _load(path: Path) -> Report:
+def _load(path: Path) -> CanaryReport:
     """Return the stored report. If the file is unusable, the other nodes or new canaries replace them."""
     try:
         return parse_report(path.read_bytes())
     except FileNotFoundError:
-        return Report()
+        return CanaryReport()
     except (OSError, ValueError) as error:
         # Event canary.state_lost: The file with the state of the canaries cannot be read. The other nodes or new
         #   canaries replace it.
         log.warning("canary.state_lost", path=str(path), reason=str(error))
-        return Report()
+        return CanaryReport()

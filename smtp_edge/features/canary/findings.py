@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from smtp_edge.base.monitoring.amounts import count_of, duration
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, DoubtfulMail, Finding
 from smtp_edge.config.sections.canary import CanarySettings
-from smtp_edge.features.canary.record import REMEMBERED_MS, Arrival, HostRecord, Verdict
+from smtp_edge.features.canary.record import REMEMBERED_MS, Arrival, CanaryVerdict, HostRecord
 
 MISSING_MIN = 3
 """Canaries are reported as missing when this many in a row have stayed away. Single ones get lost by chance."""
@@ -106,7 +106,7 @@ def _add_mail(finding: Finding, *doubtful: DoubtfulMail) -> Finding:
     return replace(finding, advice="\n".join(filter(None, lines)), doubtful_mail=doubtful)
 
 
-def _describe_verdict(name: str, verdict: Verdict, wall_ms: int, unaware: Sequence[str]) -> Iterator[Finding]:
+def _describe_verdict(name: str, verdict: CanaryVerdict, wall_ms: int, unaware: Sequence[str]) -> Iterator[Finding]:
     """Yield the findings that a host may have swallowed mail in a recent outage, and that it is set aside now."""
     since_ms, until_ms = verdict.past_ms
     if until_ms and wall_ms < until_ms + REMEMBERED_MS:

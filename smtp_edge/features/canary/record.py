@@ -44,7 +44,7 @@ class Arrival(Struct, frozen=True, order=True, array_like=True):
     is_junk: bool = False
 
 
-class Verdict(Struct, frozen=True, array_like=True):
+class CanaryVerdict(Struct, frozen=True, array_like=True):
     """The decision to set a smart host aside."""
 
     number: Count
@@ -80,7 +80,7 @@ class HostRecord(Struct, frozen=True, array_like=True):
     """The highest number of a canary that the host accepted and that was overdue."""
     doubts: Count = 0
     """A counter that grows whenever the other hosts are asked for canaries, to show that the way back works."""
-    verdict: Verdict | None = None
+    verdict: CanaryVerdict | None = None
 
     @property
     def newest(self) -> int:
@@ -116,7 +116,7 @@ class HostRecord(Struct, frozen=True, array_like=True):
         past_ms = self.verdict.past_ms if self.verdict is not None else (0, 0)
         _, past_ended_ms = past_ms
         earlier_ms = past_ms if self.sent.sent_ms < past_ended_ms + REMEMBERED_MS else (0, 0)
-        return replace(self, verdict=Verdict(self.sent.number, good, earlier_ms=earlier_ms))
+        return replace(self, verdict=CanaryVerdict(self.sent.number, good, earlier_ms=earlier_ms))
 
     def with_return(self, wall_ms: int) -> HostRecord:
         """Return the record in which a host that is set aside has returned."""
@@ -155,7 +155,7 @@ class Outage(Struct, frozen=True, array_like=True):
         return hop_id == f"host:{self.host}" and self.since_ms <= at_ms < (self.until_ms or math.inf)
 
 
-class Report(Struct, frozen=True, array_like=True):
+class CanaryReport(Struct, frozen=True, array_like=True):
     """What one node advertises about canaries. Later releases may add fields at the end of any of these structures."""
 
     hosts: dict[Text, HostRecord] = {}
@@ -176,21 +176,21 @@ class Report(Struct, frozen=True, array_like=True):
         return msgspec.json.encode(self, order="sorted").decode()
 
 
-def parse_report(text: str | bytes) -> Report:
-    """Parse the result of `Report.encode`. Raises ValueError."""
+def parse_report(text: str | bytes) -> CanaryReport:
+    """Parse the result of `CanaryReport.encode`. Raises ValueError."""
     try:
-        return msgspec.json.decode(text, type=Report)
+        return msgspec.json.decode(text, type=CanaryReport)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(str(error)) from None
 
 
-def _merge_verdicts(one: Verdict | None, other: Verdict | None) -> Verdict | None:
+def _merge_verdicts(one: CanaryVerdict | None, other: CanaryVerdict | None) -> CanaryVerdict | None:
     """Return the later of two verdicts. Of two versions of the same verdict, return the highest values of both."""
     if one is None or other is None:
         return one or other
     if (one.number, one.good) != (other.number, other.good):
         return max(one, other, key=lambda verdict: (verdict.number, verdict.good))
     taken = {node: max(one.taken.get(node, 0), other.taken.get(node, 0)) for node in one.taken | other.taken}
-    return Verdict(
+    return CanaryVerdict(
         one.number, one.good, max(one.ended_ms, other.ended_ms), taken, max(one.earlier_ms, other.earlier_ms)
     )

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from gossip.linkstate import NodeId, NodeInfo
-from gossip.status import Standing
+from gossip.status import MembershipView
 from gossip.transport.local_member import Gossip
 from smtpmesh.copies.v1 import copies_pb2 as pb
 from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
@@ -88,7 +88,7 @@ class Cluster:
         self._gossip = gossip
         self.machine = sorted({node_id, *machine})
 
-    def standing(self) -> Standing:
+    def standing(self) -> MembershipView:
         """Return which other nodes are reachable and which are away, according to gossip."""
         return self._gossip.standing()
 

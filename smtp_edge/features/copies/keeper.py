@@ -21,7 +21,7 @@ from typing import Any, Protocol, TypeVar
 import structlog
 
 from gossip.linkstate import NodeId
-from gossip.status import Standing
+from gossip.status import MembershipView
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
@@ -41,12 +41,12 @@ from smtp_edge.features.copies.kept_queue import (
     set_aside,
 )
 from smtp_edge.features.copies.parts import decode_mark, encode_mark
-from smtp_edge.features.copies.pasts import OwnPast
+from smtp_edge.features.copies.pasts import TakeoverLogId
 from smtp_edge.features.copies.states import (
     AWAY_S,
     KeeperState,
     Orphans,
-    Verdict,
+    TakeoverVerdict,
     Vote,
     compute_sure_until,
     is_away,
@@ -84,9 +84,11 @@ _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
 _COPIES_STAY = "a drain waits until {0} has moved its copies to another node, or they are taken over"
 _TAKEOVER_STAYS = "a drain waits until another node has recorded what was taken over from {0}; check their disks"
 _WAITS_FOR = {
-    Verdict.AWAIT_MAJORITY: "too few nodes confirm that it is dead",
-    Verdict.AWAIT_WITNESSES: "they may be out of date, and the nodes that would know do not answer",
-    Verdict.AWAIT_OWNER: "they are out of date: it has worked without a keeper for them, or this node was restored",
+    TakeoverVerdict.AWAIT_MAJORITY: "too few nodes confirm that it is dead",
+    TakeoverVerdict.AWAIT_WITNESSES: "they may be out of date, and the nodes that would know do not answer",
+    TakeoverVerdict.AWAIT_OWNER: (
+        "they are out of date: it has worked without a keeper for them, or this node was restored"
+    ),
 }
 
 
@@ -122,7 +124,7 @@ class Heir(Protocol):
         """Handle the news that the node `heir`, which may be this one, has taken over the mail of `owner`."""
 
 
-class _Shelf:
+class _ReplicaFile:
     """The open file with the copies of one other node's queue, its I/O thread, and related state in memory."""
 
     def __init__(self, kept: KeptQueue) -> None:
@@ -189,7 +191,7 @@ class Keeper:
         self._problems = problems
         self._name = name
         self._store = store
-        self._shelves: dict[str, _Shelf] = {}
+        self._replicas: dict[str, _ReplicaFile] = {}
         self._files = asyncio.Lock()
         """Held while a file is opened, deleted or set aside."""
         self._unopened = set(find_kept(folder))
@@ -198,7 +200,7 @@ class Keeper:
         """Queues whose copies are from before the start, because their owners have not copied all mail since."""
         self._unmarked: set[str] = set()
         """Those of them that come from a backup, and whose files do not say so yet. They cannot be used until then."""
-        self._past = OwnPast(folder)
+        self._past = TakeoverLogId(folder)
         self._damaged = set(find_kept(folder, DAMAGED_SUFFIX))
         self.taken: dict[str, dict[str, int]] = {}
         """For the name of each dead node, which nodes have taken over how many of its messages, which may be 0."""
@@ -211,7 +213,7 @@ class Keeper:
 
     def owners(self) -> list[str]:
         """Return the names of the nodes whose mail this node has copies of."""
-        states = (shelf.kept.state for shelf in self._shelves.values())
+        states = (replica.kept.state for replica in self._replicas.values())
         return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
 
     async def count_needed(self) -> int:
@@ -223,22 +225,22 @@ class Keeper:
         """
         count = len(self._unopened)
         here = self._cluster.standing().heard_at.keys()
-        for shelf in list(self._shelves.values()):
-            state = shelf.kept.state
+        for replica in list(self._replicas.values()):
+            state = replica.kept.state
             copies = 0
-            can_move = shelf.machine and self._cluster.find_candidates(shelf.machine)
-            if can_move or not (shelf.owner_has_queue and state.owner in here):
+            can_move = replica.machine and self._cluster.find_candidates(replica.machine)
+            if can_move or not (replica.owner_has_queue and state.owner in here):
                 try:
-                    copies = await shelf.run(shelf.kept.count_copies)
+                    copies = await replica.run(replica.kept.count_copies)
                 except sqlite3.Error:
                     copies = 1
-            unrecorded = len(shelf.unrecorded) if shelf.unrecorded and here - {state.owner} else 0
+            unrecorded = len(replica.unrecorded) if replica.unrecorded and here - {state.owner} else 0
             count += copies + unrecorded
             if copies or unrecorded:
                 text = (_COPIES_STAY if copies else _TAKEOVER_STAYS).format(state.owner_name)
-                self._problems.show(Cause.COPIES_STAY, state.owner_name, text, lasts_s=QUIET_S, key=shelf.kept.queue)
+                self._problems.show(Cause.COPIES_STAY, state.owner_name, text, lasts_s=QUIET_S, key=replica.kept.queue)
             else:
-                self._problems.clear(Cause.COPIES_STAY, shelf.kept.queue)
+                self._problems.clear(Cause.COPIES_STAY, replica.kept.queue)
         return count
 
     async def has_copies(self) -> bool:
@@ -252,7 +254,7 @@ class Keeper:
         self._unmarked = set(self._old)
         for queue in sorted(self._unmarked):
             with suppress(_RemovedError, *_DISK_ERRORS):  # a damaged file or a full disk must not prevent the start
-                await self._open_shelf(queue, create=False)
+                await self._open_replica(queue, create=False)
 
     async def _lose_past(self) -> None:
         """Abstain from now on in questions about earlier takeovers, because the record of them may have a gap."""
@@ -261,8 +263,8 @@ class Keeper:
 
     async def close(self) -> None:
         """Close all files."""
-        for shelf in list(self._shelves.values()):
-            await shelf.close()
+        for replica in list(self._replicas.values()):
+            await replica.close()
 
     # -- calls of other nodes ------------------------------------------------------------------------------------------
 
@@ -275,23 +277,23 @@ class Keeper:
         opening = (await anext(parts, pb.Part())).opening
         if not _QUEUE.fullmatch(opening.queue):
             raise RefusedError("the first part has to name a queue")
-        blank = opening.queue not in self._shelves and opening.queue not in self._unopened
+        blank = opening.queue not in self._replicas and opening.queue not in self._unopened
         try:
             try:
-                shelf, taken = await self._open(owner, opening)
+                replica, taken = await self._open(owner, opening)
             except _DISK_ERRORS:  # there can be no session, but the owner must not send what was taken over
                 if taken := await self._read_taken(owner, opening.queue):
                     for receipt in await self._report_taken(owner, taken, ""):
                         yield receipt
                 raise
-            for receipt in await self._report_taken(owner, taken, shelf.kept.state.heir_name):
-                receipt.blank = blank or shelf.kept.state.restored
+            for receipt in await self._report_taken(owner, taken, replica.kept.state.heir_name):
+                receipt.blank = blank or replica.kept.state.restored
                 yield receipt
             async for part in parts:
                 if part.taken_noted:
-                    shelf.unrecorded = None
-                if number := await shelf.run(shelf.kept.add, opening, part):
-                    self._note_stored(shelf, opening, part)
+                    replica.unrecorded = None
+                if number := await replica.run(replica.kept.add, opening, part):
+                    self._note_stored(replica, opening, part)
                     yield pb.Receipt(number=number)
         except ConnectionError:
             raise
@@ -305,26 +307,26 @@ class Keeper:
         finally:
             self._note_session_end(opening)
 
-    def _note_stored(self, shelf: _Shelf, opening: pb.Opening, part: pb.Part) -> None:
+    def _note_stored(self, replica: _ReplicaFile, opening: pb.Opening, part: pb.Part) -> None:
         """Record that the changes which end with `part` are on disk, so that the owner is known to be alive."""
-        if shelf.kept.state.session == opening.session:  # this session has copied all waiting mail
-            shelf.current = True
+        if replica.kept.state.session == opening.session:  # this session has copied all waiting mail
+            replica.current = True
             self._old.discard(opening.queue)
             self._unmarked.discard(opening.queue)
-        shelf.ask_at = _now() + QUIET_S
+        replica.ask_at = _now() + QUIET_S
         if part.ended or part.deliveries or part.whole:
             self.changes_count += 1
 
     def _note_session_end(self, opening: pb.Opening) -> None:
         """Have the next check ask about a queue at once, unless a newer session has replaced the one that ended."""
-        shelf = self._shelves.get(opening.queue)
-        if shelf is not None and shelf.opening is opening:
-            shelf.opening = None
-            shelf.pause_s = 0.0
-            shelf.ask_at = 0.0
-            shelf.owner_has_queue = False
+        replica = self._replicas.get(opening.queue)
+        if replica is not None and replica.opening is opening:
+            replica.opening = None
+            replica.pause_s = 0.0
+            replica.ask_at = 0.0
+            replica.owner_has_queue = False
 
-    async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_Shelf, list[tuple[str, int]]]:
+    async def _open(self, owner: NodeId, opening: pb.Opening) -> tuple[_ReplicaFile, list[tuple[str, int]]]:
         """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
 
         Returns the open file, and for each message that was taken over its queue id and its number of takeovers. A
@@ -336,39 +338,39 @@ class Keeper:
                 raise RefusedError("the keeper considers this relay dead")
             await asyncio.sleep(LOOK_S / 5)
         while True:
-            shelf = await self._open_shelf(opening.queue)
-            async with shelf.lock:
-                kept = shelf.kept
-                if self._shelves.get(opening.queue) is not shelf:  # it was removed meanwhile
+            replica = await self._open_replica(opening.queue)
+            async with replica.lock:
+                kept = replica.kept
+                if self._replicas.get(opening.queue) is not replica:  # it was removed meanwhile
                     continue
                 if kept.state.owner not in ("", owner) and not is_away(self._cluster.standing(), kept.state.owner):
                     raise RefusedError("the queue is another relay's")
-                shelf.openings += 1
-                await shelf.run(kept.end_session)
-                if kept.is_ahead_of(opening) and await shelf.run(kept.count_copies) > 0:
-                    await self._rescue(shelf, owner)
+                replica.openings += 1
+                await replica.run(kept.end_session)
+                if kept.is_ahead_of(opening) and await replica.run(kept.count_copies) > 0:
+                    await self._rescue(replica, owner)
                     continue
                 if kept.state.phase is KeeperState.TAKING:  # the last step may have reached the queue, but not the file
-                    step = _count_adoptions(await shelf.run(kept.read))
-                    await shelf.run(kept.finish_step, await self._store.find_adopted(step))
-                taken = await shelf.run(kept.open, owner, opening)
-                shelf.opening = opening
-                shelf.ask_at = _now() + QUIET_S
-                shelf.owner_has_queue = True
-                shelf.machine = opening.machine
+                    step = _count_adoptions(await replica.run(kept.read))
+                    await replica.run(kept.finish_step, await self._store.find_adopted(step))
+                taken = await replica.run(kept.open, owner, opening)
+                replica.opening = opening
+                replica.ask_at = _now() + QUIET_S
+                replica.owner_has_queue = True
+                replica.machine = opening.machine
                 self._problems.clear(Cause.TAKEOVER_BLOCKED, kept.queue)
-                await self._save_members(shelf, self._cluster.standing())
-                return shelf, list(taken.items())
+                await self._save_members(replica, self._cluster.standing())
+                return replica, list(taken.items())
 
     async def _read_taken(self, owner: NodeId, queue: str) -> list[tuple[str, int]]:
         """Return the queue id and number of takeovers of each message taken over from `owner`.
 
         Writes nothing to disk.
         """
-        shelf = self._shelves.get(queue)
-        if shelf is None or shelf.kept.state.owner != owner:
+        replica = self._replicas.get(queue)
+        if replica is None or replica.kept.state.owner != owner:
             return []
-        return list((await shelf.run(shelf.kept.read_taken)).items())
+        return list((await replica.run(replica.kept.read_taken)).items())
 
     async def _report_taken(self, owner: NodeId, taken: Sequence[tuple[str, int]], heir: str) -> list[pb.Receipt]:
         """Build the gRPC messages that tell a returning node which messages this node, or `heir`, has taken over."""
@@ -391,14 +393,14 @@ class Keeper:
                 return waiting <= set((await connection.find_transfers(question)).newer)
         return False
 
-    async def _rescue(self, shelf: _Shelf, owner: NodeId) -> None:
+    async def _rescue(self, replica: _ReplicaFile, owner: NodeId) -> None:
         """Take over the copies of a node that was restored from a backup, before its older queue overwrites them.
 
         Raises RefusedError if the takeover has to wait for answers of other nodes. It needs a majority if `owner` is
         a new id, because the node with the former one may only be cut off.
         """
-        verdict = await self._judge_orphans(shelf, abandoned=owner == shelf.kept.state.owner)
-        await self._carry_out(shelf, verdict)
+        verdict = await self._judge_orphans(replica, abandoned=owner == replica.kept.state.owner)
+        await self._carry_out(replica, verdict)
         if verdict in _WAITS_FOR:
             raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
 
@@ -419,7 +421,7 @@ class Keeper:
         try:
             await self._record_as_witness(asking, question, agrees=answer.away and not question.waits)
             with suppress(_RemovedError):
-                await self._describe(await self._open_shelf(question.queue, create=False), question, answer)
+                await self._describe(await self._open_replica(question.queue, create=False), question, answer)
             if asking == owner:
                 answer.other_queues.extend(await self._find_earlier_queues(owner, question.queue))
                 answer.memos.extend(self._cluster.find_memos(owner) if question.wants_memos else ())
@@ -451,11 +453,11 @@ class Keeper:
     async def _find_earlier_queues(self, owner: NodeId, present_queue: str) -> list[str]:
         """Return the ids of the other queues of `owner` of which this node has copies, or knows of taken mail."""
         earlier = []
-        for queue, shelf in list(self._shelves.items()):
-            kept = shelf.kept
+        for queue, replica in list(self._replicas.items()):
+            kept = replica.kept
             if queue == present_queue or kept.state.owner != owner:
                 continue
-            if await shelf.run(kept.has_taken) or await shelf.run(kept.count_copies) > 0:
+            if await replica.run(kept.has_taken) or await replica.run(kept.count_copies) > 0:
                 earlier.append(queue)
         return earlier
 
@@ -464,40 +466,40 @@ class Keeper:
         if not _QUEUE.fullmatch(news.queue):
             raise RefusedError("the question has to name a queue")
         self._called.set()
-        shelf = await self._open_shelf(news.queue)
+        replica = await self._open_replica(news.queue)
         name_of = self._cluster.name_of
-        await shelf.run(shelf.kept.witness, asking, news, name_of(NodeId(news.owner)), name_of(asking))
+        await replica.run(replica.kept.witness, asking, news, name_of(NodeId(news.owner)), name_of(asking))
         self.changes_count += 1
 
-    async def _describe(self, shelf: _Shelf, question: pb.Question, answer: pb.Answer) -> None:
+    async def _describe(self, replica: _ReplicaFile, question: pb.Question, answer: pb.Answer) -> None:
         """Add to an answer what the file of the queue in question says."""
-        has_taken = await shelf.run(shelf.kept.has_taken)
-        state = shelf.kept.state
+        has_taken = await replica.run(replica.kept.has_taken)
+        state = replica.kept.state
         answer.has_file = has_taken or state.phase is not KeeperState.TAKEN or state.session > 0
         answer.session = state.find_whole(decode_mark(question.mark))
         answer.outdated = state.outdated
         answer.heirs.extend(state.heirs)
-        if has_taken or state.phase is KeeperState.TAKING or await self._will_rescue(shelf, question):
+        if has_taken or state.phase is KeeperState.TAKING or await self._will_rescue(replica, question):
             answer.heirs.append(self._cluster.node_id)
 
-    async def _will_rescue(self, shelf: _Shelf, question: pb.Question) -> bool:
+    async def _will_rescue(self, replica: _ReplicaFile, question: pb.Question) -> bool:
         """Return True if a question shows that the owner was restored, so that the copies have to be taken over."""
-        if not question.HasField("opening") or shelf.has_session_with(question.opening):
+        if not question.HasField("opening") or replica.has_session_with(question.opening):
             return False
-        return shelf.kept.is_ahead_of(question.opening) and await shelf.run(shelf.kept.count_copies) > 0
+        return replica.kept.is_ahead_of(question.opening) and await replica.run(replica.kept.count_copies) > 0
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
         """Tell a node that is taking over mail which of the messages it need not deliver. Raises RefusedError.
 
         These are the ones that this node has received, has taken over itself, or has newer copies of.
         """
-        shelf = self._shelves.get(request.queue)
+        replica = self._replicas.get(request.queue)
         mark = decode_mark(request.mark)
         try:
             newer = list(await self._store.find_adopted(request.adoptions))
-            if shelf is not None:
-                newer += await shelf.run(shelf.kept.find_newer, request.sessions, mark)
-                newer += await shelf.run(shelf.kept.find_taken, request.adoptions)
+            if replica is not None:
+                newer += await replica.run(replica.kept.find_newer, request.sessions, mark)
+                newer += await replica.run(replica.kept.find_taken, request.adoptions)
             return pb.Received(queue_ids=await self._store.find_received(request.relays), newer=newer)
         except _DISK_ERRORS as error:
             raise RefusedError(str(error)) from error
@@ -517,9 +519,9 @@ class Keeper:
             reachable = set(self._cluster.standing().heard_at)
             if reachable != reachable_before:
                 self._note_presence(reachable)
-            for queue in sorted({*self._shelves, *self._unopened}):
+            for queue in sorted({*self._replicas, *self._unopened}):
                 try:
-                    await self._check_copies(await self._open_shelf(queue, create=False))
+                    await self._check_copies(await self._open_replica(queue, create=False))
                 except _RemovedError:
                     continue
                 except Exception as error:  # a malformed copy can cause any error
@@ -532,105 +534,107 @@ class Keeper:
         for owner in self._dead & reachable:
             self._dead.discard(owner)
             self.taken.pop(self._cluster.name_of(owner), None)
-        for shelf in self._shelves.values():
-            is_owner_away = shelf.kept.state.owner not in reachable
+        for replica in self._replicas.values():
+            is_owner_away = replica.kept.state.owner not in reachable
             if is_owner_away:
-                shelf.owner_has_queue = False
-            if shelf.opening is None or is_owner_away:
-                shelf.pause_s = 0.0
-                shelf.ask_at = 0.0
+                replica.owner_has_queue = False
+            if replica.opening is None or is_owner_away:
+                replica.pause_s = 0.0
+                replica.ask_at = 0.0
 
-    async def _check_copies(self, shelf: _Shelf) -> None:
+    async def _check_copies(self, replica: _ReplicaFile) -> None:
         """Check the copies of one queue. If it is time, ask the owner or the other nodes, and act on the verdict."""
         standing = self._cluster.standing()
-        owner = shelf.kept.state.owner
+        owner = replica.kept.state.owner
         if _now() >= compute_sure_until(standing, alone=False):  # the owner may have replaced this keeper unnoticed
-            shelf.current = False
-        if not owner or shelf.lock.locked():
+            replica.current = False
+        if not owner or replica.lock.locked():
             return
-        await self._inform_witnesses(shelf)
+        await self._inform_witnesses(replica)
         with suppress(sqlite3.OperationalError):  # a full disk must not prevent the verdict
-            await self._save_members(shelf, standing)
+            await self._save_members(replica, standing)
         present = owner in standing.heard_at
-        if _now() < shelf.ask_at or not (present or is_dead(standing, owner)):
+        if _now() < replica.ask_at or not (present or is_dead(standing, owner)):
             return
-        openings = shelf.openings
-        shelf.pause_s = min(PAUSE_MAX_S, shelf.pause_s * 1.2 + LOOK_S / 10)
-        shelf.ask_at = _now() + (QUIET_S if present and shelf.opening is not None else shelf.pause_s)
+        openings = replica.openings
+        replica.pause_s = min(PAUSE_MAX_S, replica.pause_s * 1.2 + LOOK_S / 10)
+        replica.ask_at = _now() + (QUIET_S if present and replica.opening is not None else replica.pause_s)
         if present:
-            verdict = await self._judge_present(shelf)
+            verdict = await self._judge_present(replica)
         else:
-            verdict = await self._judge_orphans(shelf, abandoned=owner not in shelf.kept.state.members)
-        async with shelf.lock:
-            if shelf.openings == openings and (present or is_dead(self._cluster.standing(), owner)):
-                await self._carry_out(shelf, verdict)
+            verdict = await self._judge_orphans(replica, abandoned=owner not in replica.kept.state.members)
+        async with replica.lock:
+            if replica.openings == openings and (present or is_dead(self._cluster.standing(), owner)):
+                await self._carry_out(replica, verdict)
 
-    async def _save_members(self, shelf: _Shelf, standing: Standing) -> None:
+    async def _save_members(self, replica: _ReplicaFile, standing: MembershipView) -> None:
         """Save the current members of the cluster in the file of copies, so that a later majority counts them all."""
-        state = shelf.kept.state
+        state = replica.kept.state
         members = set(state.members) - standing.forgotten
         if state.owner in standing.heard_at:
             running = {*standing.heard_at, *standing.away_s} - standing.stopped
-            members = running if shelf.opening is not None else {*members, state.owner}
+            members = running if replica.opening is not None else {*members, state.owner}
         held = state.held and state.phase is KeeperState.TAKING
         if members != set(state.members) or held != state.held:
-            await shelf.run(partial(shelf.kept.remember, members=tuple(sorted(members)), held=held))
+            await replica.run(partial(replica.kept.remember, members=tuple(sorted(members)), held=held))
 
-    async def _judge_present(self, shelf: _Shelf) -> Verdict:
+    async def _judge_present(self, replica: _ReplicaFile) -> TakeoverVerdict:
         """Decide what to do with copies whose owner is reachable, by asking whether it has the mail and needs them."""
-        kept = shelf.kept
-        question = _build_question(shelf.kept)
-        question.unreported = kept.state.phase is KeeperState.TAKING or await shelf.run(kept.has_taken)
+        kept = replica.kept
+        question = _build_question(replica.kept)
+        question.unreported = kept.state.phase is KeeperState.TAKING or await replica.run(kept.has_taken)
         answer = await ask(self._cluster, kept.state.owner, question)
         if answer is None:
-            return Verdict.KEEP
-        shelf.owner_has_queue = answer.own_queue == kept.queue and not answer.restored
-        if not shelf.owner_has_queue:
-            return await self._judge_orphans(shelf, abandoned=True)
-        if shelf.opening is None:
-            shelf.current = False
+            return TakeoverVerdict.KEEP
+        replica.owner_has_queue = answer.own_queue == kept.queue and not answer.restored
+        if not replica.owner_has_queue:
+            return await self._judge_orphans(replica, abandoned=True)
+        if replica.opening is None:
+            replica.current = False
         if not answer.unsettled and (kept.state.heirs or kept.state.outdated):
-            await shelf.run(partial(kept.remember, heirs=(), outdated=0))
-        return Verdict.KEEP if answer.kept_by_you or question.unreported else Verdict.DROP
+            await replica.run(partial(kept.remember, heirs=(), outdated=0))
+        return TakeoverVerdict.KEEP if answer.kept_by_you or question.unreported else TakeoverVerdict.DROP
 
-    async def _judge_orphans(self, shelf: _Shelf, *, abandoned: bool) -> Verdict:
+    async def _judge_orphans(self, replica: _ReplicaFile, *, abandoned: bool) -> TakeoverVerdict:
         """Ask the other nodes, and decide whether to take over copies whose owner is dead or has lost the mail."""
-        state = shelf.kept.state
+        state = replica.kept.state
         if state.phase is not KeeperState.KEEPING:
-            return Verdict.TAKE_OVER if state.phase is KeeperState.TAKING else Verdict.KEEP
-        latest = shelf.kept.latest
+            return TakeoverVerdict.TAKE_OVER if state.phase is KeeperState.TAKING else TakeoverVerdict.KEEP
+        latest = replica.kept.latest
         members = frozenset(state.members)
-        orphans = Orphans(state.owner, latest, members, shelf.current, abandoned, state.outdated, state.restored)
+        orphans = Orphans(state.owner, latest, members, replica.current, abandoned, state.outdated, state.restored)
         others = self._list_others(state.owner)
         alone = self._heir.may_take_alone()
-        question = _build_question(shelf.kept)
+        question = _build_question(replica.kept)
         question.waits = state.restored and not (abandoned or alone)
         answers = await asyncio.gather(*(ask(self._cluster, node, question) for node in others))
         given = {node: answer for node, answer in zip(others, answers, strict=True) if answer is not None}
         with_newer_copy = [node for node, answer in given.items() if answer.session > latest]
-        excluded = await self._read_excluded(shelf, with_newer_copy)
+        excluded = await self._read_excluded(replica, with_newer_copy)
         votes = {
             node: Vote(answer.away, answer.session, answer.outdated, is_partial=bool(excluded.get(node)))
             for node, answer in given.items()
         }
         return judge_orphans(orphans, votes, self._cluster.standing(), alone=alone)
 
-    async def _read_excluded(self, shelf: _Shelf, nodes: Iterable[NodeId]) -> dict[NodeId, set[str]]:
+    async def _read_excluded(self, replica: _ReplicaFile, nodes: Iterable[NodeId]) -> dict[NodeId, set[str]]:
         """Return for each node the ids of the messages in this file of which its tags allow it no copy.
 
         The file is read once for each distinct list of tags.
         """
         tags_of = {node: self._cluster.tags_of(node) for node in nodes}
-        by_tags = {tags: await shelf.run(shelf.kept.find_excluded, tags) for tags in dict.fromkeys(tags_of.values())}
+        by_tags = {
+            tags: await replica.run(replica.kept.find_excluded, tags) for tags in dict.fromkeys(tags_of.values())
+        }
         return {node: by_tags[tags] for node, tags in tags_of.items()}
 
-    async def _carry_out(self, shelf: _Shelf, verdict: Verdict) -> None:
+    async def _carry_out(self, replica: _ReplicaFile, verdict: TakeoverVerdict) -> None:
         """Take over, drop or keep the copies as `verdict` says, or report why they wait.
 
-        The caller holds `shelf.lock`.
+        The caller holds `replica.lock`.
         """
-        kept = shelf.kept
-        count = await shelf.run(kept.count_copies) if verdict in _WAITS_FOR else 0
+        kept = replica.kept
+        count = await replica.run(kept.count_copies) if verdict in _WAITS_FOR else 0
         if count:
             text = (
                 f"copies of {count} messages of {kept.state.owner_name} are not delivered: {_WAITS_FOR[verdict]}; start"
@@ -638,85 +642,85 @@ class Keeper:
             )
             self._problems.show(Cause.TAKEOVER_BLOCKED, kept.state.owner_name, text, key=kept.queue)
             return
-        if verdict in (Verdict.TAKE_OVER, Verdict.HOLD):
-            await self._take_over(shelf, hold=verdict is Verdict.HOLD)
-        elif verdict is Verdict.DROP:
+        if verdict in (TakeoverVerdict.TAKE_OVER, TakeoverVerdict.HOLD):
+            await self._take_over(replica, hold=verdict is TakeoverVerdict.HOLD)
+        elif verdict is TakeoverVerdict.DROP:
             state = kept.state
             # Witnesses may name this node as an heir. Without the file, the owner would suspect a lost disk.
-            is_needed = not shelf.owner_has_queue or len(state.wholes) > 1 or state.heirs or state.outdated
-            if is_needed or await shelf.run(kept.has_taken):
-                await shelf.run(kept.retire)
+            is_needed = not replica.owner_has_queue or len(state.wholes) > 1 or state.heirs or state.outdated
+            if is_needed or await replica.run(kept.has_taken):
+                await replica.run(kept.retire)
             else:
-                await self._remove(shelf)
+                await self._remove(replica)
             if state.phase is KeeperState.KEEPING:
                 self.changes_count += 1
         self._problems.clear(Cause.TAKEOVER_BLOCKED, kept.queue)
 
     # -- taking over ---------------------------------------------------------------------------------------------------
 
-    async def _take_over(self, shelf: _Shelf, *, hold: bool) -> None:
+    async def _take_over(self, replica: _ReplicaFile, *, hold: bool) -> None:
         """Move the copies into this node's queue in batches; as held mail if `hold` is set.
 
         A call after an error or a restart continues where the last one stopped.
         """
-        kept = shelf.kept
+        kept = replica.kept
         began = _now()
         count = 0
-        shelf.opening = None
+        replica.opening = None
         if kept.state.phase is KeeperState.KEEPING:
-            await shelf.run(kept.begin_takeover, hold)
+            await replica.run(kept.begin_takeover, hold)
         state = kept.state
-        unrecorded = await shelf.run(partial(kept.read_taken, by_others=False))
-        shelf.unrecorded = unrecorded
+        unrecorded = await replica.run(partial(kept.read_taken, by_others=False))
+        replica.unrecorded = unrecorded
         # Event copies.takeover: This node begins to take over the mail of which it keeps copies.
         log.warning("copies.takeover", owner=state.owner_name, held=state.held)
         async with connect_all(self._cluster, self._cluster.standing().heard_at) as others:
             after = ""
-            excluded = await self._read_excluded(shelf, others)
-            while messages := await shelf.run(kept.read, after):
-                received, newer = await self._find_elsewhere(shelf, messages, others, excluded)
+            excluded = await self._read_excluded(replica, others)
+            while messages := await replica.run(kept.read, after):
+                received, newer = await self._find_elsewhere(replica, messages, others, excluded)
                 wanted = [item for item in messages if item.queue_id not in newer]
                 await self._heir.adopt(state, wanted, received)
-                await shelf.run(kept.finish_step, _count_adoptions(wanted), sorted(newer))
+                await replica.run(kept.finish_step, _count_adoptions(wanted), sorted(newer))
                 after = messages[-1].queue_id
                 count += len(wanted)
                 unrecorded.update(_count_adoptions(wanted))
                 if _now() - began >= LOOK_S:  # a short takeover does not wait for the witnesses
-                    await self._inform_witnesses(shelf)
-        await shelf.run(kept.retire)
-        was_current = shelf.current and not state.held
-        shelf.current = False
+                    await self._inform_witnesses(replica)
+        await replica.run(kept.retire)
+        was_current = replica.current and not state.held
+        replica.current = False
         # Event copies.taken_over: This node has taken over the mail of which it kept copies.
         log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
         if count:
             self._heir.note_takeover(state, count)
             self._heir.note_heir(state.owner, self._cluster.node_id)
         if count or was_current:
-            await self._announce_takeover(shelf)
+            await self._announce_takeover(replica)
 
-    async def _announce_takeover(self, shelf: _Shelf) -> None:
+    async def _announce_takeover(self, replica: _ReplicaFile) -> None:
         """Tell all nodes how much mail was taken over, so that they no longer report it as waiting at its owner."""
-        kept = shelf.kept
-        total = await shelf.run(kept.count_taken)
+        kept = replica.kept
+        total = await replica.run(kept.count_taken)
         self._note_heir(kept.state.owner, self._name, total)
         # Without `waits`, the witnesses would take the news of an empty queue for a request to take it over.
         news = pb.Question(owner=kept.state.owner, queue=kept.queue, taken=total, empty=not total, waits=not total)
         await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.standing().heard_at))
 
-    async def _inform_witnesses(self, shelf: _Shelf) -> None:
+    async def _inform_witnesses(self, replica: _ReplicaFile) -> None:
         """Have the other nodes record what this node has taken over, in case it is gone when the owner returns.
 
         The owner gives mail up on the word of a witness, so witnesses learn only of mail that does not need this disk.
         """
-        unrecorded = shelf.unrecorded
-        state = shelf.kept.state
-        if unrecorded is None or _now() < shelf.inform_at:
+        unrecorded = replica.unrecorded
+        state = replica.kept.state
+        if unrecorded is None or _now() < replica.inform_at:
             return
         others = self._list_others(state.owner)
         if not others:
             return
         safe = (await self._heir.find_safe(list(unrecorded)))[:RECORD_IDS_MAX]
-        news = pb.Question(owner=state.owner, queue=shelf.kept.queue, record={key: unrecorded[key] for key in safe})
+        news = pb.Question(owner=state.owner, queue=replica.kept.queue, record={key: unrecorded[key] for key in safe})
         news.complete = len(safe) == len(unrecorded) and state.phase is not KeeperState.TAKING
         pause_s = LOOK_S if len(safe) == RECORD_IDS_MAX else max(LOOK_S, len(unrecorded) / RECORD_IDS_MAX)
         if safe or news.complete:
@@ -724,18 +728,18 @@ class Keeper:
             if all(answer is None for answer in answers):
                 pause_s = PAUSE_MAX_S
             elif news.complete:
-                shelf.unrecorded = None
+                replica.unrecorded = None
             else:
                 for queue_id in safe:
                     del unrecorded[queue_id]
-        shelf.inform_at = _now() + pause_s
+        replica.inform_at = _now() + pause_s
 
     def _list_others(self, owner: NodeId) -> list[NodeId]:
         return [node for node in self._cluster.standing().heard_at if node != owner]
 
     async def _find_elsewhere(
         self,
-        shelf: _Shelf,
+        replica: _ReplicaFile,
         messages: Sequence[KeptMessage],
         others: dict[NodeId, Connection],
         excluded: Mapping[NodeId, set[str]],
@@ -746,7 +750,7 @@ class Keeper:
         taken over already, or of which they have newer copies because the owner was changing its keeper. A node
         cannot say that of the messages in `excluded`, which it was never given.
         """
-        kept = shelf.kept
+        kept = replica.kept
         question = pb.Transfers(
             relays={key: count for item in messages for key, count in list_transfers(item.message).items()},
             queue=kept.queue,
@@ -756,7 +760,7 @@ class Keeper:
         )
         answers = await asyncio.gather(*(ask_transfers(connection, question) for connection in others.values()))
         received: dict[str, str] = {}
-        newer = set(await shelf.run(kept.find_taken, question.adoptions))
+        newer = set(await replica.run(kept.find_taken, question.adoptions))
         for node, answer in zip(list(others), answers, strict=True):
             if answer is None:
                 del others[node]
@@ -782,47 +786,47 @@ class Keeper:
         while True:
             await asyncio.sleep(pause_s)
             pause_s = shrink.LOOK_S
-            for shelf in list(self._shelves.values()):
+            for replica in list(self._replicas.values()):
                 with suppress(*_DISK_ERRORS):  # it only saves space, and is tried again
-                    pause_s = min(pause_s, await shelf.run(shelf.kept.shrink, _now()))
+                    pause_s = min(pause_s, await replica.run(replica.kept.shrink, _now()))
 
-    async def _open_shelf(self, queue: str, *, create: bool = True) -> _Shelf:
+    async def _open_replica(self, queue: str, *, create: bool = True) -> _ReplicaFile:
         """Return the open file with the copies of a queue, and open it first if necessary.
 
         If there is no such file, create it if `create` is set, and otherwise raise _RemovedError.
         """
         async with self._files:
-            if queue not in self._shelves:
+            if queue not in self._replicas:
                 if not create and queue not in self._unopened:
                     raise _RemovedError
-                shelf = self._shelves[queue] = _Shelf(await asyncio.to_thread(KeptQueue, self._folder, queue))
+                replica = self._replicas[queue] = _ReplicaFile(await asyncio.to_thread(KeptQueue, self._folder, queue))
                 self._unopened.discard(queue)
                 self._problems.clear(Cause.TAKEOVER_BLOCKED, queue)
-                if taken := await shelf.run(partial(shelf.kept.read_taken, by_others=False)):
-                    self._note_heir(shelf.kept.state.owner, self._name, len(taken))
-                    shelf.unrecorded = taken
-                elif witnessed := await shelf.run(shelf.kept.read_taken):
-                    self._note_heir(shelf.kept.state.owner, shelf.kept.state.heir_name, len(witnessed))
-            shelf = self._shelves[queue]
+                if taken := await replica.run(partial(replica.kept.read_taken, by_others=False)):
+                    self._note_heir(replica.kept.state.owner, self._name, len(taken))
+                    replica.unrecorded = taken
+                elif witnessed := await replica.run(replica.kept.read_taken):
+                    self._note_heir(replica.kept.state.owner, replica.kept.state.heir_name, len(witnessed))
+            replica = self._replicas[queue]
             if queue in self._unmarked:
-                is_taking = shelf.kept.state.phase is KeeperState.TAKING
-                await shelf.run(partial(shelf.kept.remember, restored=True, held=is_taking))
-                if shelf.kept.state.restored:
+                is_taking = replica.kept.state.phase is KeeperState.TAKING
+                await replica.run(partial(replica.kept.remember, restored=True, held=is_taking))
+                if replica.kept.state.restored:
                     self._unmarked.discard(queue)
-            return shelf
+            return replica
 
-    async def _remove(self, shelf: _Shelf) -> None:
+    async def _remove(self, replica: _ReplicaFile) -> None:
         async with self._files:
-            if self._shelves.get(shelf.kept.queue) is shelf:
-                del self._shelves[shelf.kept.queue]
-                self._old.discard(shelf.kept.queue)
-                self._unmarked.discard(shelf.kept.queue)
-                await shelf.close(remove=True)
+            if self._replicas.get(replica.kept.queue) is replica:
+                del self._replicas[replica.kept.queue]
+                self._old.discard(replica.kept.queue)
+                self._unmarked.discard(replica.kept.queue)
+                await replica.close(remove=True)
 
     async def _note_failure(self, queue: str, error: Exception) -> None:
         """Log and report to `health` that the copies of a queue cannot be read or taken over."""
-        shelf = self._shelves.get(queue)
-        owner = shelf.kept.state.owner_name if shelf is not None else f"queue {queue}"
+        replica = self._replicas.get(queue)
+        owner = replica.kept.state.owner_name if replica is not None else f"queue {queue}"
         # Event copies.takeover_failed: Copies could not be read or taken over.
         log.error(
             "copies.takeover_failed", owner=owner, reason=str(error), exc_info=not isinstance(error, _DISK_ERRORS)
@@ -838,8 +842,8 @@ class Keeper:
             return
         await self._lose_past()
         async with self._files:
-            if (shelf := self._shelves.pop(queue, None)) is not None:
-                await shelf.close()
+            if (replica := self._replicas.pop(queue, None)) is not None:
+                await replica.close()
             self._unopened.add(queue)  # if it cannot be renamed, the next look finds it again
             with suppress(OSError):
                 await asyncio.to_thread(set_aside, self._folder, queue)
@@ -859,7 +863,7 @@ class Keeper:
             else:
                 self._damaged.discard(queue)
                 self._problems.clear(Cause.DAMAGED_COPIES, queue)
-        retired = [shelf for shelf in self._shelves.values() if shelf.kept.state.phase is KeeperState.TAKEN]
+        retired = [replica for replica in self._replicas.values() if replica.kept.state.phase is KeeperState.TAKEN]
         if len(retired) > RETIRED_COUNT_MAX and not (oldest := retired[0]).lock.locked():
             async with oldest.lock:
                 if bool(oldest.kept.state.heirs) or await oldest.run(oldest.kept.has_taken):

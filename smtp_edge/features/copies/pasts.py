@@ -25,7 +25,7 @@ OTHERS_FILE = "witnesses"
 """The file beside the queue that has the ids of the other nodes' pasts."""
 
 
-class OwnPast:
+class TakeoverLogId:
     """The id of the past that this node has recorded in `folder`."""
 
     def __init__(self, folder: Path) -> None:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from gossip.linkstate import NodeId
-from gossip.status import Standing
+from gossip.status import MembershipView
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class _Count:
         """Return the voters to which these nodes belong, except those of this node and of `party`."""
         return self.find_voters(nodes) - self.find_voters([party])
 
-    def list_heard_at(self, standing: Standing) -> list[float]:
+    def list_heard_at(self, standing: MembershipView) -> list[float]:
         """Return when each other voter has last heard from this node, the latest first."""
         heard_at: dict[str, float] = {}
         for node, at in standing.heard_at.items():
@@ -46,7 +46,7 @@ class _Count:
                 heard_at[voter] = max(at, heard_at.get(voter, at))
         return sorted(heard_at.values(), reverse=True)
 
-    def find_backed_at(self, standing: Standing) -> float:
+    def find_backed_at(self, standing: MembershipView) -> float:
         """Return when half of all voters, with this node's own, have last heard from it."""
         needed = len(self.find_voters(_list_running(standing))) // 2
         if not needed:
@@ -63,14 +63,16 @@ class Electorate:
     counts_workers: bool = False
 
     @classmethod
-    def of(cls, standing: Standing) -> Self:
+    def of(cls, standing: MembershipView) -> Self:
         return cls(_Count(standing.own_machine, standing.machines), standing.counts_workers)
 
     @property
     def _counts(self) -> tuple[_Count, ...]:
         return (self.machines, _Count()) if self.counts_workers else (self.machines,)
 
-    def has_majority(self, owner: NodeId, misses: Mapping[NodeId, bool], standing: Standing, more: Set[NodeId]) -> bool:
+    def has_majority(
+        self, owner: NodeId, misses: Mapping[NodeId, bool], standing: MembershipView, more: Set[NodeId]
+    ) -> bool:
         """Return True if a majority votes against `owner`, whom this node misses.
 
         `misses` has the answers of other nodes. `more` are members that count although gossip has forgotten them.
@@ -83,14 +85,14 @@ class Electorate:
                 return False
         return True
 
-    def find_backed_at(self, standing: Standing) -> float:
+    def find_backed_at(self, standing: MembershipView) -> float:
         """Return the latest time at which too many voters have heard from this node to leave a majority against it.
 
         It is infinite if there can be no such majority.
         """
         return min(count.find_backed_at(standing) for count in self._counts)
 
-    def find_heard_at(self, standing: Standing) -> float:
+    def find_heard_at(self, standing: MembershipView) -> float:
         """Return when any other machine has last heard from this node. It is infinite if none is reachable."""
         return max(self.machines.list_heard_at(standing), default=math.inf)
 
@@ -115,17 +117,17 @@ class Electorate:
         return all(len(count.find_voters(others)) <= 1 for count in self._counts)
 
 
-def list_removed(standing: Standing) -> set[NodeId]:
+def list_removed(standing: MembershipView) -> set[NodeId]:
     """Return the workers that have stopped for good, because their machine runs with fewer workers now."""
     running = {standing.own_machine, *(standing.machines.get(node, "") for node in standing.heard_at)} - {""}
     return {node for node in standing.drained if standing.machines.get(node) in running}
 
 
-def list_witnesses(standing: Standing) -> set[NodeId]:
+def list_witnesses(standing: MembershipView) -> set[NodeId]:
     """Return the other members whose answer can be waited for."""
     return {*standing.heard_at, *standing.away_s} - list_removed(standing)
 
 
-def _list_running(standing: Standing) -> set[NodeId]:
+def _list_running(standing: MembershipView) -> set[NodeId]:
     """Return the other members that were not stopped in an orderly way."""
     return {*standing.heard_at, *standing.away_s} - standing.stopped

@@ -28,7 +28,7 @@ from smtp_edge.core.queue.entry import (
     HistoryNote,
     NewEntry,
     QueueEntry,
-    RecipientFate,
+    RecipientOutcome,
     Settlement,
 )
 from smtp_edge.core.queue.event_entries import enclose_events
@@ -70,7 +70,7 @@ def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
     """Yield the events of an outcome."""
     to_peer = settlement.hop.startswith(f"{PEER}:")
     exit_name = "" if to_peer else settlement.hop.removeprefix("host:")
-    whole = RecipientFate(settlement.state, settlement.reply, claim.delivery.recipients)
+    whole = RecipientOutcome(settlement.state, settlement.reply, claim.delivery.recipients)
     for fate in settlement.fates or (whole,):
         kind = _classify(fate.state, claim, settlement, to_peer)
         if kind is None:

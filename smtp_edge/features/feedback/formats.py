@@ -18,7 +18,7 @@ from smtp_edge.base.replies.failures import join_failure
 from smtp_edge.config.sections.feedback import Format
 from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.feedback.marks import MARK_NAME
-from smtp_edge.features.feedback.report import Report, build_report, is_usable, join_candidates, strip_brackets
+from smtp_edge.features.feedback.report import FeedbackReport, build_report, is_usable, join_candidates, strip_brackets
 
 REPORTS_MAX = 10_000
 """The most reports in one request."""
@@ -66,9 +66,9 @@ def parse_json(text: bytes | str) -> Json:
         raise FormatError("the body is not JSON, or is nested too deeply") from None
 
 
-def read_reports(kind: Format, exit_name: str, document: Json) -> list[Report]:
+def read_reports(kind: Format, exit_name: str, document: Json) -> list[FeedbackReport]:
     """Return the reports in a request to the webhook of a smart host, each once. Raises FormatError."""
-    reports: dict[str, Report] = {}
+    reports: dict[str, FeedbackReport] = {}
     for count, report in enumerate(READERS[kind](document)):
         if count >= REPORTS_MAX:
             raise FormatError(f"a request may have at most {REPORTS_MAX} reports")
@@ -86,7 +86,7 @@ def find_confirmation(document: Json) -> str:
     return document.get_text("SubscribeURL") if document.get_text("Type") == "SubscriptionConfirmation" else ""
 
 
-def _read_ses(document: Json) -> Iterator[Report]:
+def _read_ses(document: Json) -> Iterator[FeedbackReport]:
     """Read a notification or a published event, inside a message of SNS or raw.
 
     See "Amazon SNS notification contents for Amazon SES" in the SES Developer Guide.
@@ -110,7 +110,7 @@ def _read_ses(document: Json) -> Iterator[Report]:
             raise FormatError("the body is no notification of SES")
 
 
-def _read_ses_bounce(bounce: Json, mail: Json) -> Iterator[Report]:
+def _read_ses_bounce(bounce: Json, mail: Json) -> Iterator[FeedbackReport]:
     kind = bounce.get_text("bounceType")
     subtype = bounce.get_text("bounceSubType")
     for recipient in bounce["bouncedRecipients"]:
@@ -125,7 +125,7 @@ def _read_ses_bounce(bounce: Json, mail: Json) -> Iterator[Report]:
         yield replace(report, is_hard=is_hard, is_listed=subtype in SES_LISTS)
 
 
-def _read_ses_complaint(complaint: Json, mail: Json) -> Iterator[Report]:
+def _read_ses_complaint(complaint: Json, mail: Json) -> Iterator[FeedbackReport]:
     """Read a complaint. One with a subtype means that SES has not sent the message, because of an earlier one."""
     feedback_type = complaint.get_text("complaintFeedbackType")
     subtype = complaint.get_text("complaintSubType")
@@ -138,7 +138,7 @@ def _read_ses_complaint(complaint: Json, mail: Json) -> Iterator[Report]:
     yield from reports if subtype else join_candidates(reports, complaint.get_text("feedbackId"))
 
 
-def _build_ses(kind: Later, recipient: str, words: str, mail: Json) -> Report:
+def _build_ses(kind: Later, recipient: str, words: str, mail: Json) -> FeedbackReport:
     """Build a report about `mail`. SES names the original Message-ID only if the operator has asked for headers."""
     return build_report(kind, recipient, words, _find_ses_message_id(mail), mail.get_text("messageId"))
 
@@ -151,7 +151,7 @@ def _find_ses_message_id(mail: Json) -> str:
 # -- the other providers -----------------------------------------------------------------------------------------------
 
 
-def _read_sendgrid(document: Json) -> Iterator[Report]:
+def _read_sendgrid(document: Json) -> Iterator[FeedbackReport]:
     """Read a batch of events. See SendGrid's "Event Webhook Reference"."""
     if not isinstance(document.value, list):
         raise FormatError("the body is no list of SendGrid's events")
@@ -169,7 +169,7 @@ def _read_sendgrid(document: Json) -> Iterator[Report]:
                 yield _build_sendgrid(Later.COMPLAINED, "", event)
 
 
-def _build_sendgrid(kind: Later, words: str, event: Json) -> Report:
+def _build_sendgrid(kind: Later, words: str, event: Json) -> FeedbackReport:
     """Build the report of an event. A delayed bounce names no message, so only the event's id tells it from others."""
     report = build_report(
         kind, event.get_text("email"), words, event.get_text("smtp-id"), event.get_text("sg_message_id")
@@ -179,7 +179,7 @@ def _build_sendgrid(kind: Later, words: str, event: Json) -> Report:
     return replace(report, provider_id=strip_brackets(event.get_text("sg_event_id")), has_private_id=True)
 
 
-def _read_mailgun(document: Json) -> Iterator[Report]:
+def _read_mailgun(document: Json) -> Iterator[FeedbackReport]:
     """Read one event. See "Event Structure" in Mailgun's user manual."""
     event = document["event-data"]
     headers = event["message"]["headers"]
@@ -207,7 +207,7 @@ def _join_mailgun_failure(status: Json) -> str:
     return line if line.startswith(code) else join_failure(f"{code} {line}")
 
 
-def _read_postmark(document: Json) -> Iterator[Report]:
+def _read_postmark(document: Json) -> Iterator[FeedbackReport]:
     """Read one record. See "Bounce webhook" and the table of bounce types in Postmark's documentation."""
     record_type = document.get_text("RecordType")
     kind = document.get_text("Type")
@@ -228,7 +228,7 @@ def _read_postmark(document: Json) -> Iterator[Report]:
     yield replace(report, queue_id=queue_id, has_private_id=not queue_id)
 
 
-def _read_own(document: Json) -> Iterator[Report]:
+def _read_own(document: Json) -> Iterator[FeedbackReport]:
     """Read one report or a list of them, as docs/feedback.md describes. Unlike a provider's, each must be complete."""
     for number, item in enumerate(document if isinstance(document.value, list) else [document]):
         kind = OWN_KINDS.get(item.get_text("type"))
@@ -241,7 +241,7 @@ def _read_own(document: Json) -> Iterator[Report]:
         yield replace(report, is_hard=kind is Later.BOUNCED)
 
 
-READERS: Mapping[Format, Callable[[Json], Iterator[Report]]] = {
+READERS: Mapping[Format, Callable[[Json], Iterator[FeedbackReport]]] = {
     "ses": _read_ses,
     "sendgrid": _read_sendgrid,
     "mailgun": _read_mailgun,

@@ -35,7 +35,7 @@ from smtp_edge.core.queue.entry import HistoryNote
 from smtp_edge.core.queue.late_outcomes import LateOutcome, list_handovers, list_late_outcomes
 from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
-from smtp_edge.features.feedback.report import Fit, Report
+from smtp_edge.features.feedback.report import FeedbackReport, Fit
 
 log = structlog.get_logger()
 
@@ -94,7 +94,7 @@ class ReportClaim(msgspec.Struct, frozen=True):
 class Stored(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of a report's fact. The names of the fields are stored."""
 
-    report: Report
+    report: FeedbackReport
     received_s: float
     claim: ReportClaim | None = None
 
@@ -115,7 +115,7 @@ class _Waiting:
 class Match:
     """A report, and the message that it is about."""
 
-    report: Report
+    report: FeedbackReport
     mail: FoundMail
     taken: HistoryNote
     """The line of the history in which the exit has accepted the message."""
@@ -156,7 +156,7 @@ class Inbox:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    async def store(self, reports: Sequence[Report]) -> None:
+    async def store(self, reports: Sequence[FeedbackReport]) -> None:
         """Store reports on disk, all or none. Raises JournalError."""
         new = [report for report in reports if report.key not in self._waiting]
         now_s = self._context.clock().timestamp()

@@ -1,4 +1,4 @@
-"""Defines `Report`, into which all formats are read, and decides which message it is about. It does no I/O."""
+"""Defines `FeedbackReport`, into which all formats are read, and decides which message it is about. It does no I/O."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Fit(enum.IntEnum):
     CERTAIN = enum.auto()
 
 
-class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+class FeedbackReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """A bounce or a complaint about one recipient. The names of the fields are stored."""
 
     kind: Later
@@ -97,20 +97,22 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
         return len(word) >= PROVIDER_ID_CHARACTERS_MIN and f"{self.provider_id}.".startswith(f"{word.rstrip('.')}.")
 
 
-def build_report(kind: Later, recipient: str, words: str = "", message_id: str = "", provider_id: str = "") -> Report:
+def build_report(
+    kind: Later, recipient: str, words: str = "", message_id: str = "", provider_id: str = ""
+) -> FeedbackReport:
     """Build a report from the texts of a stranger or a provider. `words` are a result of `join_failure`."""
     address = canonical_address(strip_brackets(recipient)[:ADDRESS_CHARACTERS_MAX])
-    return Report(
+    return FeedbackReport(
         kind, address, words=words, message_id=strip_brackets(message_id), provider_id=strip_brackets(provider_id)
     )
 
 
-def is_usable(report: Report) -> bool:
+def is_usable(report: FeedbackReport) -> bool:
     """Return True if a report names a recipient and a message."""
     return "@" in report.recipient and bool(report.message_id or report.provider_id)
 
 
-def list_mailed_reports(mail: ReportMail) -> Iterator[Report]:
+def list_mailed_reports(mail: ReportMail) -> Iterator[FeedbackReport]:
     """Yield the reports in a bounce or a complaint. Amazon SES replaces each Message-ID with one that has its id."""
     local_part = strip_brackets(mail.message_id).partition("@")[0]
     provider_id = local_part if len(local_part) >= SECRET_ID_CHARACTERS_MIN and "." not in local_part else ""
@@ -121,7 +123,7 @@ def list_mailed_reports(mail: ReportMail) -> Iterator[Report]:
     yield from join_candidates(candidates, "")
 
 
-def join_candidates(candidates: Sequence[Report], complaint_id: str) -> list[Report]:
+def join_candidates(candidates: Sequence[FeedbackReport], complaint_id: str) -> list[FeedbackReport]:
     """Return one report for a complaint, given one for each recipient who may have made it."""
     usable = {report.recipient: report for report in candidates if is_usable(report)}
     if len(usable) <= 1:

@@ -12,7 +12,7 @@ from smtp_edge.control.shared_facts.journal import Journal
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.features.feedback.feedback import Feedback
-from smtp_edge.features.feedback.report import Report
+from smtp_edge.features.feedback.report import FeedbackReport
 from smtp_edge.features.feedback.sharing import FeedbackSharing
 from smtp_edge.features.feedback.webhook import Credentials, ProviderWebhook
 
@@ -68,7 +68,7 @@ class FeedbackSwitch:
         """Return the findings of the feedback, if it runs."""
         return self.running.list_findings() if self.running is not None else []
 
-    async def store(self, reports: Sequence[Report]) -> None:
+    async def store(self, reports: Sequence[FeedbackReport]) -> None:
         """Store the reports of a webhook on disk. Raises WebhookRefusal."""
         if self.running is None:
             raise WebhookRefusal(503, "the node takes no reports now")

@@ -26,7 +26,7 @@ from smtp_edge.config.sections.feedback import WebhookSettings
 from smtp_edge.config.text_files import TextFileError, read_text
 from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.features.feedback.formats import FormatError, Json, find_confirmation, parse_json, read_reports
-from smtp_edge.features.feedback.report import Report
+from smtp_edge.features.feedback.report import FeedbackReport
 
 log = structlog.get_logger()
 
@@ -106,7 +106,7 @@ class ProviderWebhook:
     def __init__(
         self,
         settings: WebhookSettings,
-        store: Callable[[Sequence[Report]], Awaitable[None]],
+        store: Callable[[Sequence[FeedbackReport]], Awaitable[None]],
         problems: Problems,
         requests: Counter[tuple[str, str]],
     ) -> None:
@@ -160,7 +160,7 @@ class ProviderWebhook:
             self._problems.clear(Cause.WEBHOOK_UNCONFIRMED, self.name)
         return len(reports)
 
-    def _read(self, body: bytes, headers: Mapping[str, str]) -> tuple[list[Report], str]:
+    def _read(self, body: bytes, headers: Mapping[str, str]) -> tuple[list[FeedbackReport], str]:
         """Return the reports of a request, and the URL with which it asks to be confirmed. Raises WebhookRefusal."""
         try:
             document = parse_json(body)

@@ -22,7 +22,7 @@ from smtp_edge.base.runtime.postgres_trust import find_trust
 from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.config.text_files import TextFileError, read_password
 from smtp_edge.core.queue.sql.connection import Result
-from smtp_edge.features.postgres.deadline import SILENT_S, Patience, TimedConnection
+from smtp_edge.features.postgres.deadline import SILENT_S, CallDeadline, TimedConnection
 from smtp_edge.features.postgres.tables import SHARED, quote
 
 DEFAULTS = {
@@ -65,7 +65,7 @@ class PostgresConnection:
     def __init__(self, parameters: Parameters, silent_s: float | None = None) -> None:
         """Connect to a server, whose answers may take `silent_s`, or else `SILENT_S`. Raises psycopg.Error."""
         self.raw = TimedConnection.connect(**parameters, autocommit=True, cursor_factory=psycopg.ClientCursor)
-        self.raw.patience = Patience(silent_s or SILENT_S)
+        self.raw.patience = CallDeadline(silent_s or SILENT_S)
 
     @cached_property
     def pid(self) -> int:

@@ -29,7 +29,7 @@ NO_ANSWER = "there is no answer, as from a server that hangs, or a pooler that i
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class CallDeadline:
     """How long each call of a connection may take."""
 
     silent_s: float
@@ -41,7 +41,7 @@ class Patience:
 class TimedConnection(psycopg.Connection[Any]):
     """A connection whose calls raise psycopg.OperationalError when its `patience` ends."""
 
-    patience: Patience
+    patience: CallDeadline
     _is_overdue = False
 
     def wait(self, gen: Generator[Any, Any, T], *arguments: Any, **keywords: Any) -> T:

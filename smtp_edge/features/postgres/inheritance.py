@@ -14,7 +14,7 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
-from smtp_edge.core.queue.sql.finding.tallies import LOGBOOK
+from smtp_edge.core.queue.sql.finding.tallies import OUTAGE_LOG
 from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS
 from smtp_edge.core.queue.sql.moved import count_moved
 from smtp_edge.core.queue.sql.rows import DELIVERY_DEFAULTS, DELIVERY_NAMES, SCHEMA_VERSION, split_rows
@@ -105,8 +105,8 @@ def _move_messages(connection: Connection, cursor: Cursor, source: str, totals: 
 
 
 def _move_counts(cursor: Cursor, source: str) -> int:
-    """Move the counts for reports. The logbook stays, because it says what the dead node itself has seen."""
-    return _move_rows(cursor, source, "tally", f"NOT starts_with(part, '{LOGBOOK}')")
+    """Move the counts for reports. The outage log stays, because it says what the dead node itself has seen."""
+    return _move_rows(cursor, source, "tally", f"NOT starts_with(part, '{OUTAGE_LOG}')")
 
 
 def _move_rows(cursor: Cursor, source: str, table: str, condition: str = "true") -> int:

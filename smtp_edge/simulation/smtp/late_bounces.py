@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from smtp_edge.base.replies.failures import join_failure
 from smtp_edge.core.queue.late_outcomes import Later
-from smtp_edge.features.feedback.report import Report, build_report
+from smtp_edge.features.feedback.report import FeedbackReport, build_report
 
 RETRY_S = 30.0
 """While no relay takes a report, its host tries again at this interval."""
 TRIES_MAX = 1000
 
-Post = Callable[[Report], Awaitable[bool]]
+Post = Callable[[FeedbackReport], Awaitable[bool]]
 """Offers a report to one relay, and returns True if that has stored it."""
 
 
@@ -73,7 +73,7 @@ class LateBounces:
         rules = (rule for rule in self._rules[host].values() if fnmatchcase(address.lower(), rule.recipient.lower()))
         return next((rule for rule in rules if self._rng.random() < rule.share), None)
 
-    async def _post(self, report: Report, delay_s: float) -> None:
+    async def _post(self, report: FeedbackReport, delay_s: float) -> None:
         """Offer a report to a random relay after a delay, and repeat that until one has stored it."""
         await asyncio.sleep(delay_s)
         for _ in range(TRIES_MAX):

@@ -16,7 +16,7 @@ from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 from smtp_edge.setup.new_node.provision import create_node
 from smtp_edge.setup.preflight import find_problems
 from smtp_edge.tools.postfix_import.draft import Draft
-from smtp_edge.tools.postfix_import.report import Outcome, Report
+from smtp_edge.tools.postfix_import.report import ImportReport, Outcome
 
 BACKUP_SUFFIX = ".before-import"
 KEPT_SECTIONS = ("node", "cluster", "gossip", "mesh", "queue", "dns", "router", "admin", "metrics", "log")
@@ -31,7 +31,7 @@ HEADING = (
 )
 
 
-def write_import(draft: Draft, report: Report, name: str, *, replace: bool) -> tuple[Path, list[str]]:
+def write_import(draft: Draft, report: ImportReport, name: str, *, replace: bool) -> tuple[Path, list[str]]:
     """Write node.toml and the files beside it, and return its path and warnings. Raises ProvisionError.
 
     A folder without a node.toml becomes the first node of a new cluster, called `name`. Existing files are an error
@@ -95,7 +95,7 @@ def _keep_sections(sections: dict[str, Any], draft: Draft) -> None:
             draft.keep(kind, sections[kind])
 
 
-def _build_heading(report: Report) -> list[str]:
+def _build_heading(report: ImportReport) -> list[str]:
     """Return the paragraphs of the comment at the top of node.toml."""
     missed = [f"- {finding.name}: {finding.reason}" for finding in report.select(Outcome.NOT_TAKEN)]
     if not missed:

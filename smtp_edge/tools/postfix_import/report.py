@@ -57,7 +57,7 @@ class Finding:
         return "; ".join(self.reasons)
 
 
-class Report:
+class ImportReport:
     """The findings of one import, by name."""
 
     def __init__(self) -> None:

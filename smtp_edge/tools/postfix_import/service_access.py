@@ -15,7 +15,7 @@ from pathlib import Path
 
 from smtp_edge.setup.new_node.system_service import ACCOUNT, CONFIGURATION, ROOT
 from smtp_edge.tools.postfix_import.draft import Draft
-from smtp_edge.tools.postfix_import.report import Outcome, Report
+from smtp_edge.tools.postfix_import.report import ImportReport, Outcome
 
 PACKAGE_KEYS = ("/etc/ssl/private/ssl-cert-snakeoil.key", "/etc/pki/tls/private/postfix.key")
 """The keys that Debian and RHEL make when Postfix is installed. Nothing renews them, so the node can use a copy."""
@@ -23,7 +23,7 @@ _PATH = re.compile(r"(?:^|(?<=[\w!]:)|(?<=!))/[^\s,{}:]+")
 """Matches an absolute path that stands alone, or after the type of a table or socket."""
 
 
-def check_service_access(draft: Draft, report: Report) -> None:
+def check_service_access(draft: Draft, report: ImportReport) -> None:
     """Report each path in the configuration that the service's user cannot use, if the node is the system service."""
     if os.geteuid() != ROOT or not draft.folder.is_relative_to(CONFIGURATION):
         return

@@ -7,7 +7,7 @@ from pathlib import Path
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.machine import Machine
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters
-from smtp_edge.tools.postfix_import.report import Report
+from smtp_edge.tools.postfix_import.report import ImportReport
 from smtp_edge.tools.postfix_import.topics.addresses import Addresses
 from smtp_edge.tools.postfix_import.topics.domains import OwnDomains
 from smtp_edge.tools.postfix_import.topics.filters import add_filters, find_content_filters
@@ -18,13 +18,13 @@ from smtp_edge.tools.postfix_import.topics.remainder import account_for_rest
 from smtp_edge.tools.postfix_import.topics.routes import Routes
 
 
-def translate(machine: Machine, folder: Path, root_alias: str = "") -> tuple[Draft, Report]:
+def translate(machine: Machine, folder: Path, root_alias: str = "") -> tuple[Draft, ImportReport]:
     """Translate the configuration for a node in `folder`. Raises PostfixError if Postfix would not start with it.
 
     `root_alias` is the address that gets the mail for root, unless Postfix has an alias for root.
     """
     draft = Draft(folder)
-    report = Report()
+    report = ImportReport()
     main = Parameters(machine, report)
     draft.update("node", hostname=main["myhostname"])
     main.take("myhostname", "node.hostname")

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from router.decision import HopState
 from smtp_edge.admin import outage_words
-from smtp_edge.admin.client.outages import DAY_S, HOST, LINK, Logbooks, compute_availability, list_observed
-from smtp_edge.core.queue.logbook import Kind
+from smtp_edge.admin.client.outages import DAY_S, HOST, LINK, OutageLogs, compute_availability, list_observed
+from smtp_edge.core.queue.outage_log import Kind
 from smtp_edge.tools.web.nodes import Json
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -37,11 +37,11 @@ def convert_outages(merged: pb.ListOutagesResponse, *, with_mail: bool = False) 
     }
 
 
-def convert_availability(logbooks: Logbooks, now_s: float) -> list[Json]:
+def convert_availability(outage_logs: OutageLogs, now_s: float) -> list[Json]:
     """Return the availability of each provider in the last `day` and `week`."""
     providers: dict[str, Json] = defaultdict(dict)
     for span, length_s in (("day", DAY_S), ("week", WEEK_S)):
-        for item in compute_availability(logbooks, now_s - length_s, now_s):
+        for item in compute_availability(outage_logs, now_s - length_s, now_s):
             providers[item.provider][span] = {
                 "text": outage_words.describe_availability(item),
                 "detail": _describe_gaps(item),
@@ -49,11 +49,11 @@ def convert_availability(logbooks: Logbooks, now_s: float) -> list[Json]:
     return [{"name": name} | spans for name, spans in providers.items()]
 
 
-def convert_timeline(logbooks: Logbooks, since_s: float, until_s: float) -> Json:
+def convert_timeline(outage_logs: OutageLogs, since_s: float, until_s: float) -> Json:
     """Return the `bars` of the providers and nodes, each with the periods in which its state was known."""
     bars = [
         {"name": subject.partition(":")[2], "is_provider": subject.startswith(HOST), "observed": parts}
-        for subject, parts in list_observed(logbooks, since_s, until_s).items()
+        for subject, parts in list_observed(outage_logs, since_s, until_s).items()
     ]
     return {"bars": bars, "until": until_s}
 

@@ -58,8 +58,8 @@ class LivePage:
 
     def _read_outages(self) -> Json:
         now_s = time.time()
-        logbooks = gather_sightings(self.nodes.cluster, now_s - DAY_S, now_s, self.missing)
-        shown = convert_outages(merge_sightings(logbooks, now_s - DAY_S, now_s))
+        outage_logs = gather_sightings(self.nodes.cluster, now_s - DAY_S, now_s, self.missing)
+        shown = convert_outages(merge_sightings(outage_logs, now_s - DAY_S, now_s))
         return {"events": shown["outages"][:EVENTS_MAX], "events_missing": shown["missing"]}
 
     async def _poll_state(self) -> None:

@@ -33,7 +33,7 @@ from playwright.sync_api import expect, sync_playwright
 from smtp_edge.admin.client.outages import LINK
 from smtp_edge.admin.outage_words import describe_harm, sort_by_harm
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Topic
+from smtp_edge.core.queue.outage_log import Kind, OutageLog, Sight, Topic
 from smtp_edge.core.queue.sql.finding import tallies
 from smtp_edge.testing.faults import Faults, HangRule, HostReply
 from smtp_edge.testing.fixture.configured import ConfiguredCluster
@@ -311,21 +311,23 @@ def check_access(options):
 
 
 def write_flapping_week(relay):
-    """Store the logbook of a week with steady mail, in which `main` was down for 20 s of each minute."""
+    """Store the outage log of a week with steady mail, in which `main` was down for 20 s of each minute."""
     delays = {("default", name): Histogram() for name in ("main", "second")}
-    logbook = Logbook(delays)
+    outage_log = OutageLog(delays)
     subjects = ("host:main", "host:second", "host:backup", "node:mx1", "node:mx2", "node:mx3")
     watched = {Topic(subject, Kind.WATCHED): Sight() for subject in subjects}
     failed = watched | {Topic("host:main", Kind.FAILURE): Sight("down", "Connection refused", ("default",))}
     pages = {}
     for at_s in range(int(time.time()) - WEEK_S, int(time.time()) - 60, 10):
         is_down = at_s % 60 < 20
-        logbook.record(failed if is_down else watched, at_s)
+        outage_log.record(failed if is_down else watched, at_s)
         delays["default", "second" if is_down else "main"].add(0.2)
-        pages |= logbook.pages
+        pages |= outage_log.pages
     (path,) = relay.data_dir.rglob("queue.db")
     with contextlib.closing(sqlite3.connect(path)) as database, database:
-        tallies.save(database, None, {(page.start_s, f"{tallies.LOGBOOK}week/{n}"): page for n, page in pages.items()})
+        tallies.save(
+            database, None, {(page.start_s, f"{tallies.OUTAGE_LOG}week/{n}"): page for n, page in pages.items()}
+        )
 
 
 def check_week(options):

@@ -25,7 +25,7 @@ def one_input(data: bytes) -> None:
     from smtp_edge.base.replies.failures import WORDS_CHARACTERS_MAX, read_failure
     from smtp_edge.base.smtp.report_mail import parse_report_mail
     from smtp_edge.features.feedback.formats import READERS, FormatError, parse_json, read_reports
-    from smtp_edge.features.feedback.report import Report, list_mailed_reports
+    from smtp_edge.features.feedback.report import FeedbackReport, list_mailed_reports
 
     content = stretch(data)
     reports = list(list_mailed_reports(parse_report_mail(content)))
@@ -33,7 +33,7 @@ def one_input(data: bytes) -> None:
         with contextlib.suppress(FormatError):
             reports += read_reports(kind, "provider", parse_json(content))
     for report in reports:
-        assert msgspec.json.decode(msgspec.json.encode(report), type=Report) == report
+        assert msgspec.json.decode(msgspec.json.encode(report), type=FeedbackReport) == report
         assert len(report.words) <= WORDS_CHARACTERS_MAX
         assert report.words.isprintable()
         read_failure(report.words, report.recipient)

@@ -17,14 +17,14 @@ from router.decision import OutcomeKind
 from smtp_edge.core.dispatch.class_queues import ClassQueue
 from smtp_edge.core.dispatch.tasks import Tasks
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.sinks.engine.blocked import Blocked, Patience
+from smtp_edge.sinks.engine.blocked import Blocked, MemoryStay
 
 LIMIT_MAX = 64
 """The limit on simultaneous retries at a host is removed once successful retries have raised it beyond this."""
 TURN_S = 0.1
 """The time between two turns of paused queues. With a higher value, deferred mail leaves more slowly."""
 GIVES_WAY = Blocked(
-    "a host has deferred it: other mail comes first", patience=Patience.UNLIMITED, behind_other_mail=True
+    "a host has deferred it: other mail comes first", patience=MemoryStay.UNLIMITED, behind_other_mail=True
 )
 HOPS_MAX = 10_000
 """Most hosts for which a limit on simultaneous retries is tracked. The table is cleared when full."""

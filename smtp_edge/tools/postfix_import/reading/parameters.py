@@ -9,7 +9,7 @@ from smtp_edge.tools.postfix_import.reading.defaults import get_default
 from smtp_edge.tools.postfix_import.reading.expansion import Expansion
 from smtp_edge.tools.postfix_import.reading.machine import Machine
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, Service, split_list
-from smtp_edge.tools.postfix_import.report import Outcome, Report
+from smtp_edge.tools.postfix_import.report import ImportReport, Outcome
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 MATCH_LISTS = (
@@ -27,7 +27,7 @@ class Parameters:
     All methods that return a value raise PostfixError if Postfix would refuse that value.
     """
 
-    def __init__(self, machine: Machine, report: Report, service: Service | None = None) -> None:
+    def __init__(self, machine: Machine, report: ImportReport, service: Service | None = None) -> None:
         self.machine = machine
         self.report = report
         self.service = service

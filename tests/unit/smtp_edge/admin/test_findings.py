@@ -23,7 +23,7 @@ from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample
 from smtp_edge.base.monitoring.findings import CRITICAL, DNS_SUBJECT, WARNING, Cause, Finding
 from smtp_edge.cli import cli
-from smtp_edge.control.facts import Bounds, Certificate, Exit, Facts, Member, Route
+from smtp_edge.control.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
 from smtp_edge.control.judge import judge
 from smtp_edge.tools.web import sample as console
 from smtp_edge.tools.web.nodes import Nodes
@@ -140,7 +140,7 @@ def test_every_cause_is_the_same_in_health_status_the_console_the_metrics_and_th
     with Cluster([Entry(served.address)]) as cluster:
         cluster.ask = lambda ask, **_: cluster.ask_entries(ask)  # the other members do not exist
         for row, fields in TABLE:
-            served.view.findings._read_facts = lambda fields=fields: Facts(name=NODE, **fields)
+            served.view.findings._read_facts = lambda fields=fields: HealthInputs(name=NODE, **fields)
             served.view.findings._known.clear()
             with capture_logs() as lines:
                 result, status = ask(served, "health", "--json"), ask(served, "status").stdout
@@ -211,28 +211,28 @@ def test_the_alerts_name_only_causes_that_exist_and_each_reported_cause_is_in_th
     ],
 )
 def test_ordinary_states_cause_no_finding(fields: dict[str, Any]) -> None:
-    assert judge(Facts(name=NODE, **fields)) == []
+    assert judge(HealthInputs(name=NODE, **fields)) == []
 
 
 def test_a_difference_names_the_section_and_the_odd_node() -> None:
-    (finding,) = judge(Facts(name=NODE, **three(sections={"reply": "2"})))
+    (finding,) = judge(HealthInputs(name=NODE, **three(sections={"reply": "2"})))
     assert finding.text == "the section reply on mx1 differs from that on the other nodes"
 
 
 def test_a_state_file_that_cannot_be_written_is_a_part_of_a_failing_disk() -> None:
     unwritten = Finding(Cause.STATE_FILE, "quotas.json", WARNING, "quotas.json cannot be written")
-    (finding,) = judge(Facts(name=NODE, trouble="the disk fails", problems=[unwritten]))
+    (finding,) = judge(HealthInputs(name=NODE, trouble="the disk fails", problems=[unwritten]))
     assert (finding.cause, finding.text) == ("queue-fails", "the disk fails; quotas.json cannot be written")
 
 
 def test_waiting_events_are_shown_with_the_answer_of_their_endpoint() -> None:
     endpoint = Exit("delivery-events", HopState.REFUSING, "HTTP 410")
-    (finding,) = judge(Facts(name=NODE, routes=[Route("delivery-events", [endpoint], waiting=1, oldest_s=9)]))
+    (finding,) = judge(HealthInputs(name=NODE, routes=[Route("delivery-events", [endpoint], waiting=1, oldest_s=9)]))
     assert finding.text == "delivery events have waited 9 s for their endpoint: HTTP 410"
 
 
 def test_mail_that_is_not_taken_over_is_an_effect_of_the_dead_relay_even_if_that_is_a_first_worker() -> None:
-    (finding,) = judge(Facts(name=NODE, members=[Member("mx1-1", MemberState.UNREACHABLE)], problems=[STRANDED]))
+    (finding,) = judge(HealthInputs(name=NODE, members=[Member("mx1-1", MemberState.UNREACHABLE)], problems=[STRANDED]))
     assert (finding.critical, finding.text) == (True, "unreachable: mx1-1; mail of mx1 is not taken over")
 
 
@@ -245,7 +245,7 @@ def test_mail_that_is_not_taken_over_is_an_effect_of_the_dead_relay_even_if_that
     ],
 )
 def test_only_nodes_that_were_lost_together_are_one_finding(ages_s: tuple[float, ...], keys: list[str]) -> None:
-    assert [finding.key for finding in judge(Facts(name=NODE, **alone(*ages_s)))] == keys
+    assert [finding.key for finding in judge(HealthInputs(name=NODE, **alone(*ages_s)))] == keys
 
 
 def report_finding(finding: pb.Finding) -> NodeState:
@@ -263,7 +263,7 @@ def test_an_isolated_node_reports_one_finding_and_not_one_for_each_unreachable_n
 def test_the_log_has_the_beginning_each_change_of_level_and_the_end(served: Served) -> None:
     with capture_logs() as lines:
         for fields in (route(DOWN, WORKS), route(DOWN, WORKS), route(DOWN), route(WORKS)):
-            served.view.findings._read_facts = lambda fields=fields: Facts(name=NODE, **fields)
+            served.view.findings._read_facts = lambda fields=fields: HealthInputs(name=NODE, **fields)
             served.view.findings.current(Bounds(waiting_warning=0))
     expected = [("finding.began", "warning"), ("finding.began", "critical"), ("finding.ended", None)]
     assert [(line["event"], line.get("severity")) for line in lines] == expected
@@ -288,7 +288,7 @@ def test_a_node_of_an_earlier_release_is_judged_by_the_same_rules_and_merged_wit
 
 @pytest.mark.parametrize("odd", [{"since_s": 19}, {"link_down_s": 19}, {"is_draining": True}, {"is_overloaded": True}])
 def test_a_link_is_not_blamed_while_its_peer_may_be_the_cause(odd: dict[str, Any]) -> None:
-    assert judge(Facts(name=NODE, **three(**{"since_s": 60, "link_down_s": 60} | odd))) == []
+    assert judge(HealthInputs(name=NODE, **three(**{"since_s": 60, "link_down_s": 60} | odd))) == []
 
 
 @pytest.mark.parametrize(
@@ -302,5 +302,5 @@ def test_a_link_is_not_blamed_while_its_peer_may_be_the_cause(odd: dict[str, Any
 )
 def test_the_text_of_an_idle_or_busy_worker_is_true_for_its_machine(facts: dict[str, Any], text: str) -> None:
     members = [Member("a-1", MemberState.SELF, machine="a")]
-    (finding,) = judge(Facts(name="a-1", members=members, scarce="900 undelivered messages", **facts))
+    (finding,) = judge(HealthInputs(name="a-1", members=members, scarce="900 undelivered messages", **facts))
     assert (finding.subject, finding.text[: len(text)]) == ("a", text)

@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.admin import outage_words
-from smtp_edge.admin.calls.outages import convert_logbook
+from smtp_edge.admin.calls.outages import convert_outage_log
 from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer
 from smtp_edge.admin.client.outages import merge_sightings
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.core.queue.logbook import Kind, Logbook, Sight, Summary, Topic, count_mail
+from smtp_edge.core.queue.outage_log import Kind, OutageLog, Sight, Summary, Topic, count_mail
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import FakeView, make_identity
 
@@ -23,19 +23,19 @@ DOWN = UP | {Topic("host:main", Kind.FAILURE): Sight("down", "refused", ("defaul
 
 
 def write(looks):
-    """Return a logbook with a look and a message each 10 s. `.` is up, `x` is down, and a space is no look."""
+    """Return an outage log with a look and a message each 10 s. `.` is up, `x` is down, and a space is no look."""
     delays = {("default", "main"): Histogram(), ("default", "spare"): Histogram()}
-    logbook = Logbook(delays)
+    outage_log = OutageLog(delays)
     for number, look in enumerate(looks):
         if look != " ":
-            logbook.record(DOWN if look == "x" else UP, START_S + 10 * number)
+            outage_log.record(DOWN if look == "x" else UP, START_S + 10 * number)
             delays["default", "spare" if look == "x" else "main"].add(0.2)
-    return logbook
+    return outage_log
 
 
 def merge(*nodes):
-    logbooks = [convert_logbook(book.copy_pages().values(), book.last_look_s) for book in map(write, nodes)]
-    answers = [NodeAnswer(f"mx{number}", logbook) for number, logbook in enumerate(logbooks, 1)]
+    outage_logs = [convert_outage_log(book.copy_pages().values(), book.last_look_s) for book in map(write, nodes)]
+    answers = [NodeAnswer(f"mx{number}", outage_log) for number, outage_log in enumerate(outage_logs, 1)]
     return merge_sightings(answers, START_S, START_S + 10 * (len(nodes[0]) - 1))
 
 
@@ -98,20 +98,20 @@ def test_only_the_mail_of_the_period_and_its_routes_is_counted():
 
 @pytest.mark.parametrize("known_from", [1, 100], ids=["same page", "next page"])
 def test_a_reason_that_becomes_known_later_is_kept(known_from):
-    logbook = Logbook({})
+    outage_log = OutageLog({})
     for number in range(110):
         sight = Sight("down", f"refusal {number}" if number >= known_from else "")
-        logbook.record({Topic("host:main", Kind.FAILURE): sight}, START_S + 10 * number)
-    (seen,) = convert_logbook(logbook.pages.values(), logbook.last_look_s).sightings
+        outage_log.record({Topic("host:main", Kind.FAILURE): sight}, START_S + 10 * number)
+    (seen,) = convert_outage_log(outage_log.pages.values(), outage_log.last_look_s).sightings
     assert seen.faults[0].reason == f"refusal {known_from}"
 
 
 def test_a_host_that_flaps_takes_bounded_room():
-    logbook = Logbook({("default", "main"): (delays := Histogram())})
+    outage_log = OutageLog({("default", "main"): (delays := Histogram())})
     for number in range(1800):
         delays.add(0.2)
-        logbook.record(DOWN if number % 2 else UP, START_S + number / 2)
-    (page,) = logbook.pages.values()
+        outage_log.record(DOWN if number % 2 else UP, START_S + number / 2)
+    (page,) = outage_log.pages.values()
     assert len(page.spells) == 2
     assert len(page.slices) <= 150
 
@@ -132,15 +132,15 @@ def test_a_stored_hang_counts_only_until_its_last_failure():
         | {"has_ended": True, "recoveries": 1, "reasons": {"hanging": ""}},
     ]
     page = msgspec.convert({"since_s": 0, "until_s": 1000, "spells": spells}, Summary)
-    merged = merge_sightings([NodeAnswer("mx1", convert_logbook([page], 1000))], 0, 1000)
+    merged = merge_sightings([NodeAnswer("mx1", convert_outage_log([page], 1000))], 0, 1000)
     assert outage_words.describe_course(merged.outages[0]) == "was hanging for at least 30 s"
     assert [(it.available_s, it.unavailable_s, it.unknown_s) for it in merged.providers] == [(486, 30, 484)]
 
 
 def test_an_outage_ends_when_the_first_node_can_use_the_provider_again():
     down = {"subject": "host:main", "kind": "failure", "since_unix_s": 10, "ended": True}
-    logbooks = [pb.ListSightingsResponse(sightings=[down | {"until_unix_s": until_s}]) for until_s in (40, 42)]
-    (outage,) = merge_sightings(list(map(NodeAnswer, "ab", logbooks)), 0, 100).outages
+    outage_logs = [pb.ListSightingsResponse(sightings=[down | {"until_unix_s": until_s}]) for until_s in (40, 42)]
+    (outage,) = merge_sightings(list(map(NodeAnswer, "ab", outage_logs)), 0, 100).outages
     assert (outage.until_unix_s, outage.out_s) == (40, 30)
 
 

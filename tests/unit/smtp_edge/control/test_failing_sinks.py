@@ -10,7 +10,7 @@ import pytest
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.outside_server import OutsideServer, show_outages
 from smtp_edge.base.tables.servers import Servers
-from smtp_edge.control.facts import Facts
+from smtp_edge.control.facts import HealthInputs
 from smtp_edge.control.failing_sinks import describe_blockade, find_failing_sinks
 from smtp_edge.control.judge import judge
 from smtp_edge.envelope import Client, Envelope
@@ -67,7 +67,7 @@ async def send(binding: Binding, count: int) -> None:
 
 def read(binding: Binding, problems: Problems | None = None, later_s: float = 0) -> list[tuple[str, str, str]]:
     failing = find_failing_sinks([binding], asyncio.get_running_loop().time() + later_s)
-    facts = Facts(name="mx1", problems=[*(problems or Problems()).current(), *failing])
+    facts = HealthInputs(name="mx1", problems=[*(problems or Problems()).current(), *failing])
     return [(finding.key, finding.level.word, finding.text) for finding in judge(facts)]
 
 

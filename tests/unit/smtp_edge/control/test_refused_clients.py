@@ -15,7 +15,7 @@ from smtp_edge.base.runtime.outside_server import show_outages
 from smtp_edge.base.tables.lookup import Tables
 from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.config.sections.listeners import LimitsSettings
-from smtp_edge.control.facts import Facts
+from smtp_edge.control.facts import HealthInputs
 from smtp_edge.control.failing_sinks import find_failing_sinks
 from smtp_edge.control.judge import judge
 from smtp_edge.core.receive.policy.session_lists import LookupNeeded, SessionList
@@ -69,7 +69,7 @@ async def read_levels(refuse: Callable[[], Awaitable[object]], *bindings: Bindin
         await refuse()
         await until(lambda: bool(problems.current()))
         failing = find_failing_sinks(bindings, asyncio.get_running_loop().time())
-        (finding,) = judge(Facts(name="mx1", problems=[*problems.current(), *failing]))
+        (finding,) = judge(HealthInputs(name="mx1", problems=[*problems.current(), *failing]))
         assert finding.cause == "server-out"
         levels.append(finding.level.word)
     return levels

@@ -14,11 +14,11 @@ def ask(mesh, method, request, relay="a"):
 
 
 def read_outages(mesh):
-    """Return the merged logbooks of all relays, without the counts of mail."""
+    """Return the merged outage logs of all relays, without the counts of mail."""
     request = pb.ListSightingsRequest(until_unix_s=1e10)
-    logbooks = [NodeAnswer(name, ask(mesh, "ListSightings", request, name)) for name in mesh.relays]
+    outage_logs = [NodeAnswer(name, ask(mesh, "ListSightings", request, name)) for name in mesh.relays]
     start_s = mesh.relays["a"].node.world.clock().timestamp() - mesh.now
-    merged = merge_sightings(logbooks, start_s, start_s + mesh.now)
+    merged = merge_sightings(outage_logs, start_s, start_s + mesh.now)
     for outage in merged.outages:
         outage.since_unix_s -= start_s
         outage.until_unix_s -= start_s

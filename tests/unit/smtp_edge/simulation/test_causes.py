@@ -39,8 +39,8 @@ def explain_last(mesh):
 
 def read_outage(mesh):
     until_s = mesh.relays["a"].node.context.clock().timestamp()
-    logbooks = [NodeAnswer(name, ask(mesh, "ListSightings", name, until_unix_s=until_s)) for name in mesh.relays]
-    (outage,) = (item for item in merge_sightings(logbooks, 0, until_s).outages if item.subject == "host:main")
+    outage_logs = [NodeAnswer(name, ask(mesh, "ListSightings", name, until_unix_s=until_s)) for name in mesh.relays]
+    (outage,) = (item for item in merge_sightings(outage_logs, 0, until_s).outages if item.subject == "host:main")
     return outage
 
 

@@ -1,4 +1,4 @@
-"""A client that follows the events knows the routing table, and the logbook has each fault after a restart."""
+"""A client that follows the events knows the routing table, and the outage log has each fault after a restart."""
 
 import random
 
@@ -131,16 +131,16 @@ def test_the_absence_of_a_node_is_one_sighting_with_its_length(mesh, fault, cure
     declare(mesh, "ab")
     getattr(mesh, fault)("b", at=5)
     getattr(mesh, cure)("b", at=45)
-    logbook = ask(mesh.run(70), "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10))
-    (seen,) = [item for item in logbook.sightings if item.kind != "watched"]
+    outage_log = ask(mesh.run(70), "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10))
+    (seen,) = [item for item in outage_log.sightings if item.kind != "watched"]
     assert (seen.subject, seen.kind, seen.ended) == ("node:b", kind, True)
     assert seen.until_unix_s - seen.since_unix_s == pytest.approx(40, abs=5)
 
 
 def list_reasons(mesh, *relays):
     """Return the reasons that some relays have stored for the outages of the host `main`."""
-    logbooks = [ask(mesh, "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10), relay) for relay in relays]
-    sightings = [item for logbook in logbooks for item in logbook.sightings if item.subject == "host:main"]
+    outage_logs = [ask(mesh, "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10), relay) for relay in relays]
+    sightings = [item for outage_log in outage_logs for item in outage_log.sightings if item.subject == "host:main"]
     return {fault.reason for item in sightings for fault in item.faults if fault.reason}
 
 
@@ -196,7 +196,7 @@ def test_a_drain_does_not_turn_the_report_of_another_worker_into_an_old_outage(m
     mesh.undrain("main", at=44)
     mesh.run(50)
     for worker in ("a-1", "a-2"):
-        logbook = ask(mesh, "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10), worker)
-        failures = [item for item in logbook.sightings if item.kind == "failure"]
+        outage_log = ask(mesh, "ListSightings", pb.ListSightingsRequest(until_unix_s=1e10), worker)
+        failures = [item for item in outage_log.sightings if item.kind == "failure"]
         assert all(item.until_unix_s - item.since_unix_s <= 40 for item in failures)
     assert "reports it down" not in str(list_reasons(mesh, "a-1", "a-2"))

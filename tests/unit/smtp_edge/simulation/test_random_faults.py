@@ -10,7 +10,7 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.sql import insert
-from smtp_edge.features.copies.states import Verdict
+from smtp_edge.features.copies.states import TakeoverVerdict
 from smtp_edge.features.copies.votes import Electorate
 from smtp_edge.simulation import HostReply, InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.excuses import Ending, Excuse
@@ -224,7 +224,7 @@ def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pyt
 
 @pytest.mark.slow
 def test_mail_lost_with_a_disk_breaks_the_invariant_if_a_keeper_had_copies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.features.copies.keeper.judge_orphans", lambda *_, **__: Verdict.DROP)
+    monkeypatch.setattr("smtp_edge.features.copies.keeper.judge_orphans", lambda *_, **__: TakeoverVerdict.DROP)
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.destroy("a", at=4)
         with pytest.raises(InvariantError, match="is on no disk"):

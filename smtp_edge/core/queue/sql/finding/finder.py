@@ -20,7 +20,7 @@ import structlog
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import HistoryNote
-from smtp_edge.core.queue.logbook import Logbook, Page, Summary
+from smtp_edge.core.queue.outage_log import OutageLog, Page, Summary
 from smtp_edge.core.queue.query import Query, Status
 from smtp_edge.core.queue.queue_ids import QueueIds, first_id_at, read_time
 from smtp_edge.core.queue.refusal_buffer import RefusalBuffer
@@ -51,8 +51,8 @@ SETTLED = timedelta(minutes=1)
 """The time within which a message is written after it got its id, unless it is taken over from another queue."""
 REPORT_STEP_S = 4 * 3600
 """The period whose counts are read in one step."""
-LOGBOOK_STEP_S = 24 * 3600
-"""The period whose pages of the logbook are read in one step."""
+OUTAGE_LOG_STEP_S = 24 * 3600
+"""The period whose pages of the outage log are read in one step."""
 
 Found = FoundMail | FoundRefusal
 Scan = Callable[[Connection, Query, Span, int], tuple[Sequence[Found], str]]
@@ -93,7 +93,7 @@ class MailFinder:
         self._incarnation = incarnation
         self._clock = clock
         self._tally = tally
-        self.logbook = Logbook(tally.delays)
+        self.outage_log = OutageLog(tally.delays)
         self._write_history = write_history
         self._refusals = RefusalBuffer(QueueIds(incarnation, random.Random(incarnation)))
         self._reading = asyncio.Lock()
@@ -213,12 +213,12 @@ class MailFinder:
                 if step_s <= start_s < end_s:
                     yield start_s, counts
 
-    async def read_logbook(self, kind: type[PageKind], since_s: int, until_s: int) -> list[PageKind | Page]:
+    async def read_outage_log(self, kind: type[PageKind], since_s: int, until_s: int) -> list[PageKind | Page]:
         """Return the pages of the quarters of an hour that begin in a period, the oldest first."""
-        fresh = self._name_pages(self.logbook.pages)
+        fresh = self._name_pages(self.outage_log.pages)
         pages: dict[tallies.Part, PageKind | Page] = {}
-        for step_s in range(since_s, until_s, LOGBOOK_STEP_S):
-            pages |= await self._read(tallies.read_documents, kind, step_s, min(until_s, step_s + LOGBOOK_STEP_S))
+        for step_s in range(since_s, until_s, OUTAGE_LOG_STEP_S):
+            pages |= await self._read(tallies.read_documents, kind, step_s, min(until_s, step_s + OUTAGE_LOG_STEP_S))
         pages |= {name: page for name, page in fresh.items() if since_s <= page.start_s < until_s}
         return sorted(pages.values(), key=attrgetter("since_s"))
 
@@ -248,7 +248,7 @@ class MailFinder:
         return quarter.start_s, f"{self._incarnation}/{quarter.number}"
 
     def _name_pages(self, pages: Mapping[int, Page]) -> dict[tallies.Part, Page]:
-        return {(page.start_s, f"{tallies.LOGBOOK}{self._incarnation}/{n}"): page for n, page in pages.items()}
+        return {(page.start_s, f"{tallies.OUTAGE_LOG}{self._incarnation}/{n}"): page for n, page in pages.items()}
 
     # -- upkeep --------------------------------------------------------------------------------------------------------
 
@@ -284,32 +284,32 @@ class MailFinder:
             self._present_at_s = now_s
 
     async def save(self) -> None:
-        """Write the counts, the logbook and the refusals that are only in memory, unless the writer has trouble."""
+        """Write the counts, the outage log and the refusals that are only in memory, unless the writer has trouble."""
         await self._save_refusals()
         quarters = self._tally.quarters
         now_s = self._clock().timestamp()
         changed = [quarter for quarter in quarters.values() if quarter.changed]
-        if (changed or self.logbook.is_due) and self._is_writable():
+        if (changed or self.outage_log.is_due) and self._is_writable():
             await self._save_counts(changed)
         for quarter in list(quarters.values()):
             if not quarter.changed and quarter.start_s + QUARTER_S < now_s:
                 del quarters[quarter.start_s]
 
     async def _save_counts(self, changed: Sequence[Quarter]) -> None:
-        """Write some counts and the logbook in one commit."""
+        """Write some counts and the outage log in one commit."""
         counts = {self._name(quarter): quarter.summarise() for quarter in changed}
-        pages = self.logbook.copy_pages()
-        self.logbook.is_due = False
+        pages = self.outage_log.copy_pages()
+        self.outage_log.is_due = False
         for quarter in changed:
             quarter.changed = False
         try:
             await self._commit(Call(tallies.save, {**counts, **self._name_pages(pages)}))
         except StoreError:
-            self.logbook.is_due = True
+            self.outage_log.is_due = True
             for quarter in changed:
                 quarter.changed = True
             raise
-        self.logbook.note_saved(pages)
+        self.outage_log.note_saved(pages)
 
     async def _save_refusals(self) -> None:
         if self._is_writable() and (unwritten := self._refusals.take()):

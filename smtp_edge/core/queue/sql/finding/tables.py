@@ -2,7 +2,7 @@
 
     search_index   the words of each block of consecutive messages (index.py)
     refusal        negative replies to clients (refusals.py)
-    tally          counts and the page of the logbook for each quarter of an hour (tallies.py)
+    tally          counts and the page of the outage log for each quarter of an hour (tallies.py)
     presence       when each member of the cluster was running (presence.py)
 
 No delivery depends on these tables. They begin empty, so creating them takes no time, and early 0.1.0 builds ignore

@@ -1,7 +1,7 @@
 """SQL that stores and reads the counts of each quarter of an hour (see `queue.tally`).
 
 Each process writes rows of its own, so a restarted node need not read the earlier counts. Reports add the rows up.
-The pages of `queue.logbook` are further rows, which releases before 0.5.0 read as empty counts and prune with the
+The pages of `queue.outage_log` are further rows, which releases before 0.5.0 read as empty counts and prune with the
 others.
 """
 
@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
-from smtp_edge.core.queue.logbook import Page, Summary
+from smtp_edge.core.queue.outage_log import Page, Summary
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import fetch_columns
 from smtp_edge.core.queue.sql.rows import to_json
@@ -23,8 +23,8 @@ from smtp_edge.core.queue.tally import Counts
 Part = tuple[int, str]
 """Identifies stored counts: the start of their period in seconds since 1970, and a name that the process chose."""
 Document = TypeVar("Document", bound=Counts | Summary)
-LOGBOOK = "logbook/"
-"""The beginning of the names of the logbook's pages."""
+OUTAGE_LOG = "logbook/"
+"""The beginning of the names of the outage log's pages."""
 
 
 def read(connection: Connection, since_s: int, until_s: int) -> dict[Part, Counts]:
@@ -36,7 +36,7 @@ def read_documents(connection: Connection, kind: type[Document], since_s: int, u
     """Return the counts or the pages of a period, as `read` does. Damaged rows are left out."""
     documents = {}
     source = f"tally WHERE start_s >= ? AND start_s < ? AND {'NOT' if kind is Counts else ''} (part LIKE ?)"
-    values = (since_s, until_s, f"{LOGBOOK}%")
+    values = (since_s, until_s, f"{OUTAGE_LOG}%")
     columns = fetch_columns(connection, ("start_s", "part", "document"), source, values)
     for start_s, part, document in sorted(zip(*columns, strict=True)):
         with contextlib.suppress(msgspec.DecodeError, ValueError):

@@ -13,7 +13,7 @@ from msgspec import structs
 
 from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
-from smtp_edge.core.queue.logbook import Kind, Sight, Summary, Topic
+from smtp_edge.core.queue.outage_log import Kind, Sight, Summary, Topic
 from smtp_edge.core.queue.query import (
     AttemptFilter,
     Field,
@@ -228,16 +228,16 @@ class FindingContract:
         ((_, counts),) = [item async for item in store.finder.read_counts(NOW_S, NOW_S + 900)]
         assert counts.volumes == {"refused": 4001}
 
-    async def test_the_logbook_is_stored_and_pruned_with_the_counts(self, store: DatabaseStore) -> None:
+    async def test_the_outage_log_is_stored_and_pruned_with_the_counts(self, store: DatabaseStore) -> None:
         reason = 'a reply with \0, \x1e, ü and "quotes"'
-        store.finder.logbook.record({Topic("host:a", Kind.FAILURE): Sight("down", reason)}, NOW_S)
+        store.finder.outage_log.record({Topic("host:a", Kind.FAILURE): Sight("down", reason)}, NOW_S)
         await store.finder.save()
-        store.finder.logbook.pages.clear()
-        (page,) = await store.finder.read_logbook(Summary, NOW_S, NOW_S + 900)
+        store.finder.outage_log.pages.clear()
+        (page,) = await store.finder.read_outage_log(Summary, NOW_S, NOW_S + 900)
         assert [spell.reasons for spell in page.spells] == [{"down": reason}]
         assert [item async for item in store.finder.read_counts(NOW_S, NOW_S + 900)] == []
         await store.prune(AT + timedelta(days=30))
-        assert await store.finder.read_logbook(Summary, NOW_S, NOW_S + 900) == []
+        assert await store.finder.read_outage_log(Summary, NOW_S, NOW_S + 900) == []
 
     async def test_subjects_are_not_kept_by_default(self, store: DatabaseStore) -> None:
         await finish(store, build_mail("s@a.example", second=0, header=b"Subject: secret\r\n\r\n"))

@@ -19,7 +19,7 @@ from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue import cut_through
 from smtp_edge.core.queue.cut_through import CutThroughMessage
-from smtp_edge.core.queue.entry import ClassGroup, DeliveryState, NewEntry, RecipientFate, Reclassification
+from smtp_edge.core.queue.entry import ClassGroup, DeliveryState, NewEntry, RecipientOutcome, Reclassification
 from smtp_edge.core.queue.sql import history as sql_history
 from smtp_edge.core.queue.sql import insert as sql_insert
 from smtp_edge.core.queue.sql.rows import ROWS_TOGETHER
@@ -242,7 +242,7 @@ async def test_refused_by_the_disk_with_its_report_it_is_nobodys(
     """Some recipients were refused, and nothing would tell the sender: the client keeps the message."""
     refuse(monkeypatch, "put")
     passage = begin(store)
-    fates = tuple(RecipientFate(state, "", ()) for state in (DeliveryState.RELAYED, DeliveryState.FAILED))
+    fates = tuple(RecipientOutcome(state, "", ()) for state in (DeliveryState.RELAYED, DeliveryState.FAILED))
     await store.settle([replace(build_end(passage.claims[0], reports=(build_new("reports"),)), fates=fates)])
     with pytest.raises(StoreError):
         await wait_outcome(passage)

@@ -13,7 +13,7 @@ from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S
 from smtp_edge.base.smtp.subject import find_subject
 from smtp_edge.core.queue import tally
 from smtp_edge.core.queue.cut_through import CutThroughResult
-from smtp_edge.core.queue.entry import Claim, DeliveryState, RecipientFate
+from smtp_edge.core.queue.entry import Claim, DeliveryState, RecipientOutcome
 from smtp_edge.core.queue.query import Field, Query, Searchable, build_condition, build_word_condition, split_words
 from smtp_edge.core.queue.tally import Counts, Tally
 from smtp_edge.envelope import Recipient
@@ -134,7 +134,7 @@ def test_each_recipient_counts_with_its_own_reason() -> None:
     counted, new = Tally(), build_new()
     claim = Claim(new.entry, new.deliveries[0], 1)
     fates = tuple(
-        RecipientFate(DeliveryState(state), reply, (Recipient("r@example.net"),))
+        RecipientOutcome(DeliveryState(state), reply, (Recipient("r@example.net"),))
         for state, reply in (
             ("relayed", "250 ok"),
             ("failed", "550 5.1.1 <a@example.net> is unknown, id 17x"),

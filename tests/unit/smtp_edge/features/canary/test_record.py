@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gossip.wire.sharding import CANARIES_BYTES_MAX
 from smtp_edge.config.sections.canary import HOSTS_MAX
-from smtp_edge.features.canary.record import Arrival, Canary, HostRecord, Report, Verdict, parse_report
+from smtp_edge.features.canary.record import Arrival, Canary, CanaryReport, CanaryVerdict, HostRecord, parse_report
 
 numbers = st.integers(0, 20)
 canaries = st.builds(Canary, numbers, st.integers(0, 2))
@@ -23,7 +23,7 @@ records = st.builds(
     numbers,
     st.none()
     | st.builds(
-        Verdict, st.integers(0, 1), st.just(Canary()), numbers, st.dictionaries(st.sampled_from("ab"), numbers)
+        CanaryVerdict, st.integers(0, 1), st.just(Canary()), numbers, st.dictionaries(st.sampled_from("ab"), numbers)
     ),
 )
 
@@ -39,14 +39,14 @@ def test_merging_depends_on_neither_order_nor_repetition(one, two, three):
 @pytest.mark.slow
 @given(records)
 def test_a_report_survives_its_encoding(record):
-    report = Report({"a": record}, "key", ("a",), True)
+    report = CanaryReport({"a": record}, "key", ("a",), True)
     assert parse_report(report.encode()) == report
 
 
 @pytest.mark.slow
 @given(records, st.integers(0, 80), st.text('[]{},:"-0129eaflsnu', max_size=6))
 def test_a_damaged_report_raises_only_value_error(record, at, text):
-    encoded = Report({"a": record}).encode()
+    encoded = CanaryReport({"a": record}).encode()
     with contextlib.suppress(ValueError):
         parse_report(encoded[:at] + text + encoded[at + 2 :])
 
@@ -65,7 +65,7 @@ def test_a_replayed_canary_is_no_news_even_if_its_number_was_forgotten():
 
 def test_the_report_on_the_most_hosts_fits_into_gossip():
     canary = Canary(5_000_000, 1_800_000_000_000)
-    verdict = Verdict(canary.number, canary, canary.sent_ms, {f"{node:08}": 100_000 for node in range(6)})
+    verdict = CanaryVerdict(canary.number, canary, canary.sent_ms, {f"{node:08}": 100_000 for node in range(6)})
     record = HostRecord(canary, (canary.number,) * 12, Arrival(canary, 99_000, "0" * 32), canary.number, 9999, verdict)
     names = [f"{number:024}" for number in range(HOSTS_MAX)]
-    assert len(Report(dict.fromkeys(names, record), "0" * 64, tuple(names)).encode()) < CANARIES_BYTES_MAX
+    assert len(CanaryReport(dict.fromkeys(names, record), "0" * 64, tuple(names)).encode()) < CANARIES_BYTES_MAX

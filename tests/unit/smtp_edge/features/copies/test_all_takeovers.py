@@ -15,9 +15,9 @@ from dataclasses import dataclass
 import pytest
 
 from gossip.linkstate import NodeId
-from gossip.status import Standing
+from gossip.status import MembershipView
 from smtp_edge.features.copies.owner import Owner
-from smtp_edge.features.copies.states import Orphans, Verdict, Vote, judge_orphans
+from smtp_edge.features.copies.states import Orphans, TakeoverVerdict, Vote, judge_orphans
 
 OWNER = NodeId("owner")
 KEEPER = NodeId("keeper")
@@ -37,10 +37,10 @@ class Course:
     @property
     def is_taken(self) -> bool:
         away_s = dict.fromkeys({OWNER, *self.others} - {KEEPER, *self.agreed}, 60.0)
-        standing = Standing(len(self.others) + 1, dict.fromkeys(self.agreed, 0.0), away_s)
+        standing = MembershipView(len(self.others) + 1, dict.fromkeys(self.agreed, 0.0), away_s)
         orphans = Orphans(OWNER, 1, {OWNER, *self.others} - {KEEPER}, current=True, abandoned=False)
         votes = dict.fromkeys(self.agreed, Vote(away=True))
-        return judge_orphans(orphans, votes, standing, alone=False) is Verdict.TAKE_OVER
+        return judge_orphans(orphans, votes, standing, alone=False) is TakeoverVerdict.TAKE_OVER
 
     def sends_older_mail(self, *, compares_pasts: bool = True) -> bool:
         """Return True if the owner sends its older mail without having given it up or held it."""

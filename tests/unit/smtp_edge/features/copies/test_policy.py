@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.status import Standing
+from gossip.status import MembershipView
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.features.copies.feed import Feed
 from smtp_edge.simulation import Mesh
@@ -102,7 +102,7 @@ def test_a_relay_that_failed_as_the_keeper_before_its_first_hello_is_not_avoided
     owner, fit = mesh.relays["a"].node, mesh.relays["b"].node_id
     standing = owner.gossip.standing
 
-    def list_unconfirmed() -> Standing:
+    def list_unconfirmed() -> MembershipView:
         found = standing()
         return replace(found, heard_at={**found.heard_at, fit: -math.inf})
 

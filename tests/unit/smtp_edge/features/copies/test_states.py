@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import NodeId
-from gossip.status import Standing
+from gossip.status import MembershipView
 from smtp_edge.features.copies.capture import QueueChanges
 from smtp_edge.features.copies.owner import Owner
 from smtp_edge.features.copies.states import (
@@ -17,7 +17,7 @@ from smtp_edge.features.copies.states import (
     SURE_S,
     Flaws,
     Orphans,
-    Verdict,
+    TakeoverVerdict,
     Vote,
     compute_sure_until,
     is_dead,
@@ -45,17 +45,17 @@ def test_an_owner_is_sure_while_too_few_others_could_miss_it(
     members: int, heard: dict[NodeId, float], until: float
 ) -> None:
     away_s = {node: AWAY_S for node in (B, C, D, E)[: members - 1] if node not in heard}
-    assert compute_sure_until(Standing(members, heard, away_s), alone=False) == until
+    assert compute_sure_until(MembershipView(members, heard, away_s), alone=False) == until
 
 
 def test_with_a_keeper_that_asks_nobody_the_other_one_of_two_has_to_answer() -> None:
-    assert compute_sure_until(Standing(2, {B: 10.0}), alone=True) == 10 + SURE_S
-    assert compute_sure_until(Standing(2), alone=True) == math.inf
-    assert compute_sure_until(Standing(2, {B: 10.0}), alone=False) == math.inf
+    assert compute_sure_until(MembershipView(2, {B: 10.0}), alone=True) == 10 + SURE_S
+    assert compute_sure_until(MembershipView(2), alone=True) == math.inf
+    assert compute_sure_until(MembershipView(2, {B: 10.0}), alone=False) == math.inf
 
 
 def test_a_relay_that_was_stopped_has_more_time_to_return() -> None:
-    standing = Standing(3, {B: 1.0}, {C: AWAY_S, D: AWAY_S}, frozenset({D}), age_s=STOPPED_S - 1)
+    standing = MembershipView(3, {B: 1.0}, {C: AWAY_S, D: AWAY_S}, frozenset({D}), age_s=STOPPED_S - 1)
     assert [is_dead(standing, node) for node in (B, C, D, E)] == [False, True, False, False]
 
 
@@ -65,26 +65,26 @@ AWAY = Vote(away=True)
 @pytest.mark.parametrize(
     ("votes", "away", "expired", "facts", "verdict"),
     [
-        ({B: AWAY}, "A", "", "current", Verdict.TAKE_OVER),
-        ({B: Vote()}, "A", "", "current", Verdict.AWAIT_MAJORITY),
-        ({}, "AB", "", "current", Verdict.AWAIT_MAJORITY),
-        ({}, "A", "", "current", Verdict.AWAIT_MAJORITY),
-        ({}, "A", "", "alone", Verdict.TAKE_OVER),
-        ({B: AWAY}, "AC", "", "current", Verdict.AWAIT_MAJORITY),
-        ({B: Vote(away=True, session=6)}, "A", "", "current", Verdict.DROP),
-        ({}, "", "AB", "current", Verdict.AWAIT_MAJORITY),  # members count after gossip has forgotten them
-        ({B: AWAY}, "", "ACD", "current", Verdict.AWAIT_MAJORITY),
-        ({B: AWAY}, "A", "", "", Verdict.TAKE_OVER),  # all others say that there was no later keeper
-        ({B: AWAY, C: AWAY}, "AD", "", "", Verdict.AWAIT_WITNESSES),
-        ({B: AWAY, C: AWAY}, "AD", "", "current", Verdict.TAKE_OVER),
-        ({}, "", "", "abandoned current", Verdict.TAKE_OVER),
-        ({}, "", "", "abandoned", Verdict.HOLD),
-        ({B: Vote()}, "C", "", "abandoned", Verdict.HOLD),
+        ({B: AWAY}, "A", "", "current", TakeoverVerdict.TAKE_OVER),
+        ({B: Vote()}, "A", "", "current", TakeoverVerdict.AWAIT_MAJORITY),
+        ({}, "AB", "", "current", TakeoverVerdict.AWAIT_MAJORITY),
+        ({}, "A", "", "current", TakeoverVerdict.AWAIT_MAJORITY),
+        ({}, "A", "", "alone", TakeoverVerdict.TAKE_OVER),
+        ({B: AWAY}, "AC", "", "current", TakeoverVerdict.AWAIT_MAJORITY),
+        ({B: Vote(away=True, session=6)}, "A", "", "current", TakeoverVerdict.DROP),
+        ({}, "", "AB", "current", TakeoverVerdict.AWAIT_MAJORITY),  # members count after gossip has forgotten them
+        ({B: AWAY}, "", "ACD", "current", TakeoverVerdict.AWAIT_MAJORITY),
+        ({B: AWAY}, "A", "", "", TakeoverVerdict.TAKE_OVER),  # all others say that there was no later keeper
+        ({B: AWAY, C: AWAY}, "AD", "", "", TakeoverVerdict.AWAIT_WITNESSES),
+        ({B: AWAY, C: AWAY}, "AD", "", "current", TakeoverVerdict.TAKE_OVER),
+        ({}, "", "", "abandoned current", TakeoverVerdict.TAKE_OVER),
+        ({}, "", "", "abandoned", TakeoverVerdict.HOLD),
+        ({B: Vote()}, "C", "", "abandoned", TakeoverVerdict.HOLD),
     ],
 )
 def test_a_keeper_takes_over_with_a_majority_and_copies_that_are_up_to_date(votes, away, expired, facts, verdict):
     away_s = dict.fromkeys(map(NodeId, away), AWAY_S)
-    standing = Standing(1 + len(votes) + len(away), dict.fromkeys(votes, 0.0), away_s)
+    standing = MembershipView(1 + len(votes) + len(away), dict.fromkeys(votes, 0.0), away_s)
     orphans = Orphans(A, 5, {*votes, *away_s, *expired}, "current" in facts, "abandoned" in facts)
     assert judge_orphans(orphans, votes, standing, alone="alone" in facts) is verdict
 
@@ -92,38 +92,41 @@ def test_a_keeper_takes_over_with_a_majority_and_copies_that_are_up_to_date(vote
 @pytest.mark.parametrize(
     ("facts", "vote", "alone", "verdict"),
     [
-        ({"restored": True}, AWAY, False, Verdict.AWAIT_OWNER),
-        ({"restored": True}, AWAY, True, Verdict.HOLD),
-        ({"restored": True, "abandoned": True}, AWAY, False, Verdict.HOLD),
-        ({"outdated": 4}, AWAY, False, Verdict.TAKE_OVER),
-        ({"outdated": 5}, AWAY, False, Verdict.AWAIT_OWNER),
-        ({"outdated": 5}, AWAY, True, Verdict.TAKE_OVER),
-        ({}, Vote(away=True, outdated=6), False, Verdict.AWAIT_OWNER),
-        ({"session": 1, "outdated": 1}, AWAY, False, Verdict.AWAIT_OWNER),
-        ({"session": 0}, AWAY, False, Verdict.TAKE_OVER),
-        ({}, Vote(away=True, session=5), False, Verdict.TAKE_OVER),
-        ({}, Vote(away=True, session=6, is_partial=True), False, Verdict.AWAIT_OWNER),
+        ({"restored": True}, AWAY, False, TakeoverVerdict.AWAIT_OWNER),
+        ({"restored": True}, AWAY, True, TakeoverVerdict.HOLD),
+        ({"restored": True, "abandoned": True}, AWAY, False, TakeoverVerdict.HOLD),
+        ({"outdated": 4}, AWAY, False, TakeoverVerdict.TAKE_OVER),
+        ({"outdated": 5}, AWAY, False, TakeoverVerdict.AWAIT_OWNER),
+        ({"outdated": 5}, AWAY, True, TakeoverVerdict.TAKE_OVER),
+        ({}, Vote(away=True, outdated=6), False, TakeoverVerdict.AWAIT_OWNER),
+        ({"session": 1, "outdated": 1}, AWAY, False, TakeoverVerdict.AWAIT_OWNER),
+        ({"session": 0}, AWAY, False, TakeoverVerdict.TAKE_OVER),
+        ({}, Vote(away=True, session=5), False, TakeoverVerdict.TAKE_OVER),
+        ({}, Vote(away=True, session=6, is_partial=True), False, TakeoverVerdict.AWAIT_OWNER),
     ],
 )
 def test_copies_that_are_out_of_date_wait_or_are_held(facts, vote, alone, verdict) -> None:
     orphans = replace(Orphans(A, 5, {A, B}, current=True, abandoned=False), **facts)
-    assert judge_orphans(orphans, {B: vote}, Standing(3, {B: 0.0}, {A: AWAY_S}), alone=alone) is verdict
+    assert judge_orphans(orphans, {B: vote}, MembershipView(3, {B: 0.0}, {A: AWAY_S}), alone=alone) is verdict
 
 
 def test_abandoned_copies_wait_for_a_witness_that_has_only_just_gone() -> None:
     orphans = Orphans(A, 5, {A, B}, current=False, abandoned=True)
-    assert judge_orphans(orphans, {}, Standing(3, {A: 0.0}, {B: AWAY_S - 1}), alone=False) is Verdict.AWAIT_WITNESSES
+    assert (
+        judge_orphans(orphans, {}, MembershipView(3, {A: 0.0}, {B: AWAY_S - 1}), alone=False)
+        is TakeoverVerdict.AWAIT_WITNESSES
+    )
 
 
 def test_a_relay_that_is_reachable_is_not_dead_however_long_this_one_has_run() -> None:
-    standing = Standing(2, {B: 1.0}, age_s=STOPPED_S)
+    standing = MembershipView(2, {B: 1.0}, age_s=STOPPED_S)
     assert (is_dead(standing, B), is_dead(standing, C)) == (False, True)
 
 
 def test_a_relay_that_was_stopped_in_an_orderly_way_does_not_count_for_the_majority() -> None:
-    standing = Standing(1, {}, {A: STOPPED_S}, frozenset({A}))
+    standing = MembershipView(1, {}, {A: STOPPED_S}, frozenset({A}))
     orphans = Orphans(A, 5, {A}, current=True, abandoned=False)
-    assert judge_orphans(orphans, {}, standing, alone=False) is Verdict.TAKE_OVER
+    assert judge_orphans(orphans, {}, standing, alone=False) is TakeoverVerdict.TAKE_OVER
 
 
 def test_the_next_keeper_is_not_told_that_it_has_all_mail_when_the_last_one_was_about_to() -> None:

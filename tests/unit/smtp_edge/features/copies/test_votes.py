@@ -8,19 +8,19 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from gossip.status import Standing
+from gossip.status import MembershipView
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.features.copies.states import AWAY_S, compute_sure_until
 from smtp_edge.features.copies.votes import Electorate, list_removed
 from smtp_edge.simulation import HostReply, Mesh
 
 
-def view(node, here, away, **facts) -> Standing:
+def view(node, here, away, **facts) -> MembershipView:
     """Return what a worker sees. The first letter of a name is its machine."""
     others = [other for other in here if other != node]
     machines = {other: other[0] for other in (*here, *away)}
     heard_at, away_s = dict.fromkeys(others, 0.0), dict.fromkeys(away, AWAY_S)
-    return Standing(len(machines), heard_at, away_s, machines=machines, own_machine=node[0], **facts)
+    return MembershipView(len(machines), heard_at, away_s, machines=machines, own_machine=node[0], **facts)
 
 
 def sends(node, here, away, *, alone=False, **facts) -> bool:

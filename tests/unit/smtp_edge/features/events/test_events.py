@@ -14,7 +14,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.outside_server import ServerOut
 from smtp_edge.config.sections.events import CLIENT, EventSettings
 from smtp_edge.core.dispatch.settle.settlement import record_attempt
-from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientFate, Settlement
+from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, QueueEntry, RecipientOutcome, Settlement
 from smtp_edge.core.queue.wait import Stuck, Wait
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, MailData, Original, Recipient
@@ -51,7 +51,10 @@ def test_only_the_relay_at_which_mail_ends_has_a_final_event() -> None:
 
 
 def test_only_the_first_deferral_has_an_event_and_recipients_fare_separately() -> None:
-    fates = RecipientFate(DeliveryState.FAILED, "550", (ANN,)), RecipientFate(DeliveryState.DEFERRED, "451", (BOB,))
+    fates = (
+        RecipientOutcome(DeliveryState.FAILED, "550", (ANN,)),
+        RecipientOutcome(DeliveryState.DEFERRED, "451", (BOB,)),
+    )
     assert list_types(DeliveryState.DEFERRED, "host:a", fates=fates) == ["failed", "deferred"]
     assert list_types(DeliveryState.DEFERRED, "host:a", fates=fates, attempts=1) == ["failed"]
     assert list_types(DeliveryState.QUEUED, "") == []

@@ -5,14 +5,14 @@ from msgspec.structs import replace
 
 from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.feedback import inbox, journal, suppression
-from smtp_edge.features.feedback.report import Fit, Report
+from smtp_edge.features.feedback.report import FeedbackReport, Fit
 from smtp_edge.simulation import HostReply, Mesh
 from tests.long_form import for_release
 from tests.support.parts.samples import ANN, BLOCKED, NO_USER
 
 APP = "app@example.org"
 PEOPLE = [f"user{number}@big.test" for number in range(12)]
-VAGUE = Report(Later.BOUNCED, ANN, "only", NO_USER, is_hard=True, provider_id="unknown", has_private_id=True)
+VAGUE = FeedbackReport(Later.BOUNCED, ANN, "only", NO_USER, is_hard=True, provider_id="unknown", has_private_id=True)
 """A bounce that names no message."""
 
 
@@ -42,7 +42,7 @@ def list_suppressing(mesh: Mesh, address: str = ANN) -> str:
     return "".join(name for name, feedback in running.items() if feedback.suppression.has(address, now_s))
 
 
-def post(mesh: Mesh, relay: str, report: Report) -> None:
+def post(mesh: Mesh, relay: str, report: FeedbackReport) -> None:
     mesh.relays[relay].order(lambda node: node.feedback.store([report]))
 
 
@@ -152,7 +152,7 @@ def test_a_bounce_that_fits_two_messages_counts_only_for_the_address(senders, re
 @pytest.mark.slow
 @pytest.mark.parametrize("senders", ["aa", "ab"])
 def test_a_message_id_that_was_used_twice_names_neither_message(monkeypatch, senders):
-    monkeypatch.setattr(Report, "fit", lambda *_: Fit.NAMED)  # simulated clients cannot choose a Message-ID
+    monkeypatch.setattr(FeedbackReport, "fit", lambda *_: Fit.NAMED)  # simulated clients cannot choose a Message-ID
     with Mesh(seed=1, sample_s=0) as mesh:
         build_single(mesh, "ab")
         for at, name in enumerate(senders):
@@ -187,7 +187,7 @@ def test_a_report_by_mail_is_counted_and_suppresses_nobody(kind):
         mesh.run(2)
         (offer,) = mesh._audit.rules.offers["a-1"]
         queue_id = offer.reply.text.rpartition(" ")[2]
-        post(mesh, "a", Report(kind, ANN, words=NO_USER, is_hard=True, queue_id=queue_id))
+        post(mesh, "a", FeedbackReport(kind, ANN, words=NO_USER, is_hard=True, queue_id=queue_id))
         mesh.run(15)
         assert (mesh.relays["a"].node.counters.reports["", "matched"], list_suppressing(mesh)) == (1, "")
 

@@ -13,7 +13,7 @@ from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.applications.lists.bounces import read_bounce
 from smtp_edge.features.feedback.formats import FormatError, Json, parse_json, read_reports
 from smtp_edge.features.feedback.marks import build_mark
-from smtp_edge.features.feedback.report import Fit, Report, is_usable, list_mailed_reports
+from smtp_edge.features.feedback.report import FeedbackReport, Fit, is_usable, list_mailed_reports
 from tests.support.parts import samples
 from tests.support.parts.samples import ANN, BLOCKED, MESSAGE_ID, NO_USER, REQUESTS
 
@@ -94,7 +94,7 @@ def test_a_body_that_is_not_plain_json_is_refused(body):
     ],
 )
 def test_a_report_fits_only_its_own_message_at_its_own_exit(report, message_id, hop, reply, fit):
-    assert Report(Later.BOUNCED, ANN, "p", **report).fit(message_id, hop, reply, "Q1") is fit
+    assert FeedbackReport(Later.BOUNCED, ANN, "p", **report).fit(message_id, hop, reply, "Q1") is fit
 
 
 @pytest.mark.parametrize(

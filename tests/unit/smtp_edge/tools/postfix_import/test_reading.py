@@ -15,7 +15,7 @@ from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS
 from smtp_edge.tools.postfix_import.reading.machine import Machine, read_copies, read_installation
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, Service, parse_main, parse_master, parse_table
-from smtp_edge.tools.postfix_import.report import Report
+from smtp_edge.tools.postfix_import.report import ImportReport
 from tests.conftest import find_command
 
 VALUES = "full = yes\nempty =\nhollow = $empty\nten = 10\ncompatibility_level = 3.10\n"
@@ -34,7 +34,7 @@ EXPANSIONS = [
 
 
 def read(text: str) -> Parameters:
-    return Parameters(Machine(parse_main(text), []), Report())
+    return Parameters(Machine(parse_main(text), []), ImportReport())
 
 
 def test_indented_lines_continue_across_comments_and_the_last_setting_counts() -> None:
@@ -146,5 +146,7 @@ def test_postconf_agrees_about_expansions_and_defaults(tmp_path: Path) -> None:
     for level in ("0", "1", "2", "3.6"):
         main = {"compatibility_level": level, "myhostname": "a.example.org", "mydomain": "example.org"}
         main |= {"mynetworks": "127.0.0.1", "config_directory": "/etc/postfix"}
-        ours, postfix = (Parameters(Machine(main, [], defaults), Report()) for defaults in (DEFAULTS, machine.defaults))
+        ours, postfix = (
+            Parameters(Machine(main, [], defaults), ImportReport()) for defaults in (DEFAULTS, machine.defaults)
+        )
         assert {name: ours.words(name) for name in DEFAULTS} == {name: postfix.words(name) for name in DEFAULTS}

@@ -1,8 +1,8 @@
 """Records which providers and nodes this node has watched, when they took no mail, and where mail went at the time.
 
-The logbook has a page for each quarter of an hour, which is stored and pruned with the counts of `tally`. A fault that
+The log has a page for each quarter of an hour, which is stored and pruned with the counts of `tally`. A fault that
 returns within `RESUME_S` continues its spell, so the room that a flapping host takes has a bound. Time that no
-page covers was not observed. `admin.client.outages` merges the logbooks of all nodes. This module does no I/O, and its
+page covers was not observed. `admin.client.outages` merges the logs of all nodes. This module does no I/O, and its
 times are seconds since 1970.
 """
 
@@ -158,7 +158,7 @@ class Page(Summary):
         return copy
 
 
-class Logbook:
+class OutageLog:
     """The pages that are still in memory. `delays` are the running counts of delivered mail, by route and provider."""
 
     def __init__(self, delays: Mapping[tuple[str, str], Histogram]) -> None:

@@ -19,7 +19,7 @@ from smtp_edge.core.dispatch.waiting_delivery import QueueKind, WaitingDelivery
 from smtp_edge.core.queue.fair_share import find_line
 
 
-class Overspill:
+class SpillToDisk:
     """Keeps each slow line within its share of memory."""
 
     def __init__(self, active: ActiveSet, fetcher: ClaimFetcher, committer: ClaimCommitter) -> None:

@@ -1,4 +1,4 @@
-"""Looks regularly at the next hops and the members, and writes into the node's logbook which of them take no mail."""
+"""Looks regularly at the next hops and the members, and writes into the outage log which of them take no mail."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from router.health.suspensions import DIRECT_CLASSES
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.judge import EFFECT_OF, HUNG_S
-from smtp_edge.core.queue.logbook import Kind, Sight, Topic
+from smtp_edge.core.queue.outage_log import Kind, Sight, Topic
 from smtp_edge.node.evidence_exchange import EvidenceExchange
 from smtp_edge.node.hop_watch import OVERALL, HopWatch
 from smtp_edge.node.parts import Parts
@@ -26,7 +26,7 @@ LOOK_S = 3.0
 PER_HOP_S = 0.02
 """What each next hop adds to that time, because judging it takes time."""
 LOOK_MAX_S = 8.0
-"""The longest time between two looks. It must be well below `logbook.BLIND_S`."""
+"""The longest time between two looks. It must be well below `outage_log.BLIND_S`."""
 REST_SHARE = 0.1
 """The part of that time which passes between two looks however much is reported."""
 HOPS_AT_ONCE = 200
@@ -38,7 +38,7 @@ KINDS = {HopState.DRAINING: Kind.DRAIN, HopState.OUT_OF_QUOTA: Kind.QUOTA, HopSt
 STOPPED_AFTER_S = {HopState.OUT_OF_QUOTA.value: 10.0, HopState.HANGING.value: HUNG_S}
 """The states that can stop mail without a critical finding, each with the wait after which mail counts as stopped."""
 UNTESTED_MIN_S = 0.01
-"""The least age of a failure that is not repeated all the time. The logbook takes 0 for one that is."""
+"""The least age of a failure that is not repeated all the time. The outage log takes 0 for one that is."""
 UNWATCHED = frozenset({HopState.UNKNOWN, HopState.STANDBY, HopState.DRAINING})
 """The states in which this node does not know whether a smart host works."""
 AWAY = frozenset({MemberState.UNREACHABLE, MemberState.LEFT, MemberState.REVOKED})
@@ -46,8 +46,8 @@ ROUTINE_EVENTS = frozenset({EventKind.CHANGED, EventKind.IN_SYNC})
 """The frequent events of gossip, which change no member's state."""
 
 
-class Lookout:
-    """Keeps the events about next hops and the logbook of one node up to date."""
+class OutageMonitor:
+    """Keeps the events about next hops and the outage log of one node up to date."""
 
     def __init__(
         self, node: Parts, hops: HopWatch, evidence: EvidenceExchange, findings: Callable[[], Sequence[Finding]]
@@ -97,11 +97,11 @@ class Lookout:
                     await self._news.wait()
 
     def look(self) -> None:
-        """Write the present state of the smart hosts and the members into the logbook."""
+        """Write the present state of the smart hosts and the members into the outage log."""
         now = self._node.context.now()
         now_s = self._node.context.clock().timestamp()
-        logbook = self._node.store.finder.logbook
-        if logbook.was_blind(now_s):
+        outage_log = self._node.store.finder.outage_log
+        if outage_log.was_blind(now_s):
             self._awake_since = now
         if now >= self._members_until:
             self._members = self._node.gossip.members()
@@ -116,7 +116,7 @@ class Lookout:
                 lapsed.add(Topic(hop.id, Kind.FAILURE))
         self._recorded = episodes
         seen = dict([*self._see_hosts(now), *self._see_members(now)])
-        logbook.record(self._add_waiting(seen), now_s, lapsed)
+        outage_log.record(self._add_waiting(seen), now_s, lapsed)
 
     def _has_lapsed(self, untested: Episode) -> bool:
         """Return True if an episode still held at the last look."""
