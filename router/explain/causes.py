@@ -12,6 +12,7 @@ from gossip.linkstate import LinkState, LinkStatus, NodeRecord, Snapshot
 from router.choice.class_views import ClassViews
 from router.decision import MX, PEER, Hop, HopKind
 from router.health.silent_domains import name_domains
+from router.health.witnesses import is_witness
 from router.links.adjacency import Adjacency
 from router.links.fault_list import SET_ASIDE_WORDS, FaultList
 from router.links.fault_words import describe_drain, describe_hang, describe_pace
@@ -145,7 +146,7 @@ class Causes:
     def _describe_at(self, node: NodeRecord, link: LinkState, question: Question) -> str:
         """Return why a smart host takes no mail through one other node, or an empty string."""
         name = node.info.name
-        if fault := _read_advertised(link, question):
+        if is_witness(node, self.views.snapshot) and (fault := _read_advertised(link, question)):
             return f"(at node {name}) {fault}"
         if node.info.draining:
             return f"is at node {name}, which is drained"

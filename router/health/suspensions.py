@@ -19,13 +19,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState, NodeRecord
+from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState
 from router.class_ids import DIRECT_PREFIX
 from router.decision import NO_CHANGES, Closure, Hop, HopKind, RefusalChange, RoutingChanges
 from router.health.blocks import Block, Blocks
 from router.health.doubt import Repeat
 from router.health.hearsay import Hearsay
 from router.health.streaks import TRIAL_FIRST_S, TRIAL_MAX_S, ExitRecord, Refusal, Streak
+from router.health.witnesses import Witness
 from router.patterns import NULL_SENDER
 from router.reading import About, Reading, Stage
 from router.refusals.table import OtherMail
@@ -465,7 +466,7 @@ class Suspensions:
         self._watched_until[class_id] = now + WATCH_S
 
     def merge_reports(
-        self, others: Sequence[NodeRecord], find_link: Callable[[Hop], object], now: float
+        self, witnesses: Sequence[Witness], find_link: Callable[[Hop], object], now: float
     ) -> list[RoutingChanges]:
         """Adopt the suspensions of accounts that other nodes have begun to report, and end those that they withdraw.
 
@@ -474,9 +475,9 @@ class Suspensions:
         exit that has also refused this node stays suspended, but is due for a test at once.
         """
         heard = self._heard
-        self._heard = {node.node_id for node in others if node.links}
+        self._heard = {node.node_id for node, _ in witnesses if node.links}
         before = self._reported
-        self._reported = dict(_read_reports(others))
+        self._reported = dict(_read_reports(witnesses))
         if before.keys() == self._reported.keys():
             return []
         changes = [RoutingChanges(routes_changed=True, links_changed=bool(self._phases))]
@@ -559,11 +560,9 @@ def _mark_suspended(link: LinkState, class_id: str, streak: Streak, *, hide: boo
     return link
 
 
-def _read_reports(others: Iterable[NodeRecord]) -> Iterator[tuple[ReportedSuspension, ClassRefusal]]:
-    """Yield the suspensions that other nodes advertise, except those of nodes that have left."""
-    for node in others:
-        if node.info.left:
-            continue
+def _read_reports(witnesses: Iterable[Witness]) -> Iterator[tuple[ReportedSuspension, ClassRefusal]]:
+    """Yield the suspensions that other nodes advertise."""
+    for node, _ in witnesses:
         for link in node.links:
             for refusal in link.refusals:
                 class_id = group_class(refusal.class_id)

@@ -159,3 +159,13 @@ def test_mail_that_waits_behind_a_silent_domain_names_the_hang(mesh):
         mesh.send("a", ["ann@dead.test"], at=at)
     mesh.run(32)
     assert explain_last(mesh).answer.startswith("main does not answer in time for the recipient's domain")
+
+
+@pytest.mark.slow
+def test_the_last_report_of_a_dead_node_is_no_cause(mesh):
+    declare(mesh, "b", replies=[HostReply("554 5.7.1 Access denied", "greeting")])
+    mesh.send("a", ["ann@shop.example"], at=3)
+    mesh.kill("b", at=20)
+    mesh.send("a", ["bob@shop.example"], at=60)
+    mesh.run(70)
+    assert ask(mesh, "GetQueue").deliveries[-1].cause == "main is at node b, which cannot be reached"
