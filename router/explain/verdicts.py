@@ -150,6 +150,8 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Jud
         if paths and all(path.is_futile for path in paths):
             first_obstacle = paths[0].bars[0]
             return Judgement(first_obstacle.reason.verdict, f"it leads to {paths[0].exit.id}, but {first_obstacle}")
+        if paths and all(path.exit in decided.closed for path in paths):
+            return Judgement(CandidateVerdict.NO_GAIN, f"it leads to {paths[0].exit.id}, which takes no mail now")
         if any(leads_to(link, tier) for tier in decided.case.view.tiers if tier not in decided.tiers_in_use):
             return Judgement(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
         return Judgement(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to a host of the route")

@@ -35,7 +35,7 @@ def test_the_graph_has_the_documented_attributes() -> None:
     assert graph.graph == {"source": ONE, "class_id": CLASS, "database_root": "root"}
     assert list(graph.edges) == [(ONE, "host:a"), (ONE, TWO), (TWO, "host:b")]
     assert graph.nodes[TWO] == {"name": "r2", "kind": "relay", "zone": "default", "tags": (), "transit": True}
-    assert graph.nodes["host:b"] == {"name": "b", "kind": "host", "state": "unknown"}
+    assert graph.nodes["host:b"] == {"name": "b", "kind": "host", "state": "unknown", "yields": False}
     assert graph[TWO]["host:b"] == {
         "weight": 5.0,
         "availability": 0.8,

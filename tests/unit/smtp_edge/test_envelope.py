@@ -2,7 +2,7 @@
 
 import pytest
 
-from smtp_edge.envelope import own_sender, verp_tag
+from smtp_edge.envelope import Recipient, merge_repeats, own_sender, verp_tag
 
 BOUNCES, QUOTED = "talk-bounces@l.test", '"ann bob"@x.test'
 
@@ -28,3 +28,8 @@ def test_a_tag_is_of_one_key_and_one_address_in_any_case() -> None:
     assert verp_tag("secret", "Ann@X.test") == verp_tag("secret", "ann@x.test") == "qynqwg7tehecsj6z"
     others = {verp_tag("other", "ann@x.test"), verp_tag("secret", "bob@x.test")}
     assert len(others - {verp_tag("secret", "ann@x.test")}) == 2
+
+
+def test_a_repeated_address_counts_once_unless_its_local_part_differs():
+    named = [Recipient(address) for address in ("ann@x.test", "bob@x.test", "ann@X.TEST", "Ann@x.test")]
+    assert [item.address for item in merge_repeats(named)] == ["ann@x.test", "bob@x.test", "Ann@x.test"]

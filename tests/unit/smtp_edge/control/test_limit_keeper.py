@@ -130,8 +130,8 @@ async def test_a_relay_that_was_down_for_days_still_sets_room_aside_for_the_othe
     again.keeper.expect_others()
     again.now += 4
     again.engine.on_timer(again.now)
-    picks = [pick_hop(again.engine, RouteQuery(CLASS, recipients=count), again.now) for count in (5, 6)]
-    assert picks == [host("a"), None]
+    send_to(again.engine, 5, again.now)
+    assert pick_hop(again.engine, RouteQuery(CLASS), again.now) is None
 
 
 @pytest.mark.parametrize(("answers", "waits_s"), [(True, 1.0), (False, 30.0)])
@@ -159,6 +159,7 @@ def test_the_warning_counts_messages_in_flight_and_names_the_reserve(tmp_path: P
 
 def test_a_message_that_does_not_fit_is_a_warning_also_below_four_fifths(tmp_path: Path) -> None:
     node = Node(tmp_path, "10 recipients/hour")
+    node.engine.link(host("a")).limiter.may_divide = False  # as for an API that takes only whole messages
     send_to(node.engine, 6, node.now)
     assert node.health() == []
     assert pick_hop(node.engine, RouteQuery(CLASS, recipients=5), node.now) is None

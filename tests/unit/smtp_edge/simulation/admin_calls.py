@@ -6,6 +6,7 @@ from typing import Any
 
 from smtp_edge.admin.calls.table import Calls
 from smtp_edge.simulation import Mesh
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 def ask(mesh: Mesh, call: str, request: object) -> Any:
@@ -18,3 +19,12 @@ def ask(mesh: Mesh, call: str, request: object) -> Any:
     relay.process.spawn(answer())
     assert mesh.run_until(lambda: bool(answers), 1)
     return answers[0]
+
+
+def ask_for(mesh, method, relay="a", **fields):
+    request = getattr(pb, f"{method}Request")(**fields)
+    return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request)))
+
+
+def explain_last(mesh):
+    return ask_for(mesh, "Why", queue_id=ask_for(mesh, "GetQueue").deliveries[-1].queue_id).deliveries[0]

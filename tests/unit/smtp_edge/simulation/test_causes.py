@@ -3,17 +3,11 @@
 import pytest
 
 from smtp_edge.admin import outage_words
-from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.outages import merge_sightings
 from smtp_edge.cli.watch.what_if import show_what_if
 from smtp_edge.testing.faults import HostReply
-from smtpmesh.admin.v1 import admin_pb2 as pb
-
-
-def ask(mesh, method, relay="a", **fields):
-    request = getattr(pb, f"{method}Request")(**fields)
-    return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request)))
+from tests.unit.smtp_edge.simulation.admin_calls import ask_for, explain_last
 
 
 @pytest.mark.slow
@@ -23,23 +17,19 @@ def test_the_history_has_one_line_for_a_host_that_stays_dead(mesh):
     mesh.kill("main", at=1)
     mesh.load("a", 1, since=2, until=6, even=True)
     mesh.run(100)
-    last = ask(mesh, "GetQueue").deliveries[-1]
+    last = ask_for(mesh, "GetQueue").deliveries[-1]
     assert last.cause.startswith("main is down: ")
     assert last.last_reply == "hold: no path"
-    history = ask(mesh, "GetMessage", queue_id=last.queue_id).history[1:]
+    history = ask_for(mesh, "GetMessage", queue_id=last.queue_id).history[1:]
     assert [(note.event, note.reply, note.detail) for note in history] == [("held", "hold: no path", last.cause)]
     mesh.restart("main")
     mesh.run(15)
-    assert ask(mesh, "Why", queue_id=last.queue_id).deliveries[0].late == last.cause
-
-
-def explain_last(mesh):
-    return ask(mesh, "Why", queue_id=ask(mesh, "GetQueue").deliveries[-1].queue_id).deliveries[0]
+    assert ask_for(mesh, "Why", queue_id=last.queue_id).deliveries[0].late == last.cause
 
 
 def read_outage(mesh):
     until_s = mesh.relays["a"].node.context.clock().timestamp()
-    outage_logs = [NodeAnswer(name, ask(mesh, "ListSightings", name, until_unix_s=until_s)) for name in mesh.relays]
+    outage_logs = [NodeAnswer(name, ask_for(mesh, "ListSightings", name, until_unix_s=until_s)) for name in mesh.relays]
     (outage,) = (item for item in merge_sightings(outage_logs, 0, until_s).outages if item.subject == "host:main")
     return outage
 
@@ -61,8 +51,8 @@ def test_deferred_mail_names_the_later_fault_of_its_host(mesh):
     mesh.kill("main", at=100)
     mesh.send("a", ["bob@shop.example"], at=101)
     mesh.run(106)
-    first = ask(mesh, "GetQueue").deliveries[0]
-    for text in (first.cause, ask(mesh, "Why", queue_id=first.queue_id).deliveries[0].answer):
+    first = ask_for(mesh, "GetQueue").deliveries[0]
+    for text in (first.cause, ask_for(mesh, "Why", queue_id=first.queue_id).deliveries[0].answer):
         assert text.startswith("main is down: ")
         assert ": 45" in text.partition("; earlier, ")[2]
 
@@ -125,7 +115,7 @@ def test_a_spent_quota_is_named_with_the_mail_that_it_stops(mesh, users, count):
         mesh.send("a", ["ann@shop.example"], at=5 + 5 * number)
     mesh.run(45)
     assert read_outage(mesh).waiting_max == count - 2
-    assert "its quota of 2/day is used up" in show_what_if(ask(mesh, "WhatIf", load_mps=5))
+    assert "its quota of 2/day is used up" in show_what_if(ask_for(mesh, "WhatIf", load_mps=5))
 
 
 @pytest.mark.slow
@@ -168,4 +158,4 @@ def test_the_last_report_of_a_dead_node_is_no_cause(mesh):
     mesh.kill("b", at=20)
     mesh.send("a", ["bob@shop.example"], at=60)
     mesh.run(70)
-    assert ask(mesh, "GetQueue").deliveries[-1].cause == "main is at node b, which cannot be reached"
+    assert ask_for(mesh, "GetQueue").deliveries[-1].cause == "main is at node b, which cannot be reached"

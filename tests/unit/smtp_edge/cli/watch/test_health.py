@@ -92,7 +92,8 @@ def test_an_exit_that_is_down_is_critical_if_a_route_has_no_other(well: Served, 
 
 def test_a_host_that_refuses_mail_is_named_once_with_its_reply(well: Served) -> None:
     refuse(well.view.engine, "a", "default", well.view.now())
-    assert check(well)[1].startswith("SMTPMESH WARNING - relay-a: a refuses mail: 550 no (about account) | ")
+    finding = "a refuses mail: 550 no (about account) (no way out for partners)"
+    assert check(well)[1].startswith(f"SMTPMESH CRITICAL - relay-a: {finding} | ")
 
 
 def test_a_host_that_refuses_logins_is_named_with_its_reply(well: Served) -> None:
