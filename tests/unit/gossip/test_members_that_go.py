@@ -18,7 +18,7 @@ from gossip.protocol.member_view import ForgetError
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from gossip.transport.state_file import load_state
 from tests.unit.gossip.loopback_nodes import Node, running, three
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 MAIL = (WaitingMail("default", 21, 1_780_000_000),)
 
@@ -190,7 +190,8 @@ async def test_a_cloned_machine_is_refused_and_named_and_the_first_one_keeps_its
     clone.service = clone.build()
     clone.service._on_event = events.append
     before = [list(node.sessions) for node in nodes]
-    with capture_logs() as logs:
+    with capture_logs() as logs, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("gossip.transport.duplicate_identity.ALIVE_S", LIMIT_S)  # a stalled original would seem dead
         await clone.start()
         await until(lambda: (member := seen(second, "n3")) is not None and len(member.duplicate_reporters) == 2)
         await until(lambda: EventKind.DUPLICATE_IDENTITY in [event.kind for event in events])

@@ -128,6 +128,7 @@ async def test_a_relay_leaves_mail_whose_policy_excludes_it_and_says_so(start: S
     await until(lambda: "mx1" in heir.on_ownership.failures)
     assert heir.entries_count == 2
     assert [mail.count for mail in heir.find_left_mail()["mx1"]] == [3]
+    await heir.close()  # its next try would end the session of a starting mx1, which only a whole node opens again
     assert (await (await start("mx1")).summary()).classes[0].count == 3
 
 
