@@ -93,6 +93,7 @@ def test_a_wait_says_that_a_table_keeps_mail_from_failing_over(smtp_cluster):
 
 def test_the_death_of_a_node_is_unmet_until_the_application_tries_that_node(smtp_cluster):
     node = smtp_cluster.node("mx1")
+    smtplib.SMTP(*node.address, "client.test").quit()
     node.kill()
     send(smtp_cluster.address)
     smtp_cluster.wait_for()
@@ -102,6 +103,18 @@ def test_the_death_of_a_node_is_unmet_until_the_application_tries_that_node(smtp
     with pytest.raises(ConnectionRefusedError):
         send(node.address)
     assert smtp_cluster.unmet_faults == []
+
+
+@pytest.mark.filterwarnings("error::smtp_edge.testing.FailoverWarning")
+def test_an_application_whose_open_connection_dies_with_its_node_gets_no_warning(smtp_cluster):
+    node = smtp_cluster.node("mx1")
+    with smtplib.SMTP(*node.address, "client.test") as pooled:
+        node.kill()
+        with pytest.raises(smtplib.SMTPServerDisconnected):
+            pooled.noop()
+    send(smtp_cluster.node("mx2").address)
+    smtp_cluster.wait_for()
+    smtp_cluster.check_faults()
 
 
 def test_waiting_mail_survives_a_kill_of_its_node_but_not_the_loss_of_its_disk(smtp_cluster):
