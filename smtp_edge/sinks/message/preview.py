@@ -28,6 +28,8 @@ TEXT_BYTES_MAX = 256 * 1024
 PARTS_MAX = 200
 TEXT_TYPES = ("text/plain", "text/html")
 """The types that can be the text of a message, the preferred one first."""
+_AS_WINDOWS_1252 = {0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(128, 256)}
+"""Translates the surrogates for bytes that are not UTF-8. Mail without a charset is most often in this code page."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,8 @@ class _Parts:
         self._texts: list[_Text] = []
         self._open: _Text | None = None
         self._room_bytes = dict.fromkeys(TEXT_TYPES, TEXT_BYTES_MAX)
+        self._outside = b""
+        """The bytes outside of all parts. They are the text of a multipart whose boundary never comes."""
 
     def add(self, piece: MultipartPiece) -> bool:
         """Take the next piece of the body. Return False if it begins one part too many."""
@@ -99,10 +103,14 @@ class _Parts:
         elif piece.kind is PieceKind.BODY and (text := self._open) is not None:
             text.encoded += piece.raw[: max(0, self._room_bytes[text.kind])]
             self._room_bytes[text.kind] -= len(piece.raw)
+        elif piece.kind is PieceKind.RAW and len(self._outside) <= TEXT_BYTES_MAX:
+            self._outside += piece.raw
         return True
 
     def choose_text(self) -> tuple[str, bool]:
         """Return the parts of the preferred type as one text, and whether that is cut."""
+        if not (self._texts or self.attachments):
+            return _guess_text(self._outside[:TEXT_BYTES_MAX]), len(self._outside) > TEXT_BYTES_MAX
         for kind in TEXT_TYPES:
             joined = "\n".join(_decode_body(text) for text in self._texts if text.kind == kind)
             if joined.strip():
@@ -135,11 +143,11 @@ def _walk(fields: tuple[Field, ...], body: Iterable[bytes]) -> Iterator[Multipar
 
 
 def _decode_line(value: str) -> str:
-    return escape_controls(" ".join(decode_text(value).split()))
+    return escape_controls(" ".join(decode_text(value.translate(_AS_WINDOWS_1252)).split()))
 
 
 def _decode_body(text: _Text) -> str:
-    """Decode a text part, which may be cut anywhere. An unknown charset is taken for UTF-8."""
+    """Decode a text part, which may be cut anywhere."""
     content = text.encoded
     encoding = find_keyword(find_value(text.fields, "content-transfer-encoding"))
     if encoding == "quoted-printable":
@@ -149,6 +157,11 @@ def _decode_body(text: _Text) -> str:
         content = binascii.a2b_base64((digits[:-1] if len(digits) % 4 == 1 else digits) + b"==")
     charset = media_type_of(text.fields).get("charset")
     with contextlib.suppress(LookupError, ValueError):
-        if codecs.lookup(charset).name not in SLOW_CODECS:
+        if codecs.lookup(charset).name not in ("ascii", *SLOW_CODECS):
             return content.decode(charset, "replace")
-    return content.decode(errors="replace")
+    return _guess_text(content)
+
+
+def _guess_text(content: bytes) -> str:
+    """Decode text of an unknown charset as UTF-8, and what does not fit that as Windows-1252."""
+    return content.decode(errors="surrogateescape").translate(_AS_WINDOWS_1252)

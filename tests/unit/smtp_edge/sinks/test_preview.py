@@ -33,6 +33,20 @@ def test_the_plain_text_is_decoded_and_attachments_behind_a_large_one_are_named(
     assert preview.attachments == ["photo.jpg (image/jpeg)", "März\\u202etxt.exe (text/plain)"]
 
 
+@pytest.mark.parametrize("declared", ["", "; charset=us-ascii", "; charset=unknown-8bit"])
+@pytest.mark.parametrize("actual", ["utf-8", "cp1252"])
+def test_text_without_a_fitting_charset_is_readable(declared, actual):
+    preview = build_preview([f"Subject: Grüße\r\nContent-Type: text/plain{declared}\r\n\r\n5 €".encode(actual)])
+    assert (preview.subject, preview.text) == ("Grüße", "5 €")
+
+
+def test_a_multipart_without_parts_shows_its_body():
+    header = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n"
+    assert build_preview([header, b"--other\r\n\r\nHello\r\n"]).text == "--other\n\nHello\n"
+    assert build_preview([header, b"long\r\n" * 50_000]).is_cut
+    assert build_preview([header, b"preamble\r\n--b\r\n\r\n\r\n--b--\r\n"]).text == ""
+
+
 def test_long_text_and_many_parts_are_cut():
     long = build_preview([b"Content-Type: text/html\r\n\r\n", b"<br>" * 100_000])
     assert (long.text, long.is_cut) == ("<br>" * 65536, True)
