@@ -67,7 +67,7 @@ class TokenGate:
         self._visitor = Visitor("", not read_only, is_mail_reader=True)
 
     async def admit(self, request: web.Request) -> Visitor:
-        self.check_host(request.url.host or "")
+        self.check_host(_read_host(request))
         _check_origin(request, f"http://{request.host}")
         if self._is_token(request.query.get("token", "")):
             raise web.HTTPFound(f"/{self._token}/", headers={"Cache-Control": "no-store"})
@@ -102,7 +102,7 @@ class LoginGate:
         self.bases = tuple(dict.fromkeys((f"{self._path}/", "/")))  # a proxy may pass the path on, or remove it
 
     async def admit(self, request: web.Request) -> Visitor:
-        if request.url.host != self._url.host:
+        if _read_host(request) != self._url.host:
             raise web.HTTPForbidden(text="this is not the host of console.url; the proxy must pass the Host header on")
         _check_origin(request, str(self._url.origin()))
         if self._path and request.path == self._path:
@@ -129,6 +129,14 @@ class LoginGate:
         # Event web.login_failed: Somebody has given the console a wrong user or password.
         log.warning("web.login_failed", client=client, user=user)
         raise web.HTTPUnauthorized(text="the user or the password is wrong", headers=ASK_FOR_LOGIN)
+
+
+def _read_host(request: web.Request) -> str:
+    """Return the name or address in the Host header. Raises HTTPForbidden if that is malformed."""
+    try:
+        return request.url.host or ""
+    except ValueError:
+        raise web.HTTPForbidden(text="the Host header is malformed") from None
 
 
 def _check_origin(request: web.Request, origin: str) -> None:

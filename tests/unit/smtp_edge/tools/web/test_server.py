@@ -43,8 +43,9 @@ async def test_nobody_gets_in_without_the_token(address: str, path: str) -> None
         assert "smtpmesh web" not in await answer.text()  # the sandbox has this server too
 
 
-async def test_another_name_for_this_machine_is_refused(browser: ClientSession) -> None:
-    async with browser.get("main.js", headers={"Host": "rebound.example.org"}) as answer:
+@pytest.mark.parametrize("host", ["rebound.example.org", "a:b:c", "localhost:99999"])
+async def test_another_name_for_this_machine_is_refused(browser: ClientSession, host: str) -> None:
+    async with browser.get("main.js", headers={"Host": host}) as answer:
         assert answer.status == 403
 
 
