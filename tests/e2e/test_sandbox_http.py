@@ -189,6 +189,11 @@ def test_the_console_shows_mail_as_text_and_charts_only_its_minutes(box):
             page.get_by_role("link", name="Charts").click()
         charts = answer.value.json()["result"]
         assert (charts["step_s"], len(charts["starts_s"])) == (60, 10)
+        post(box, "kill", target="mx2")
+        expect(page.get_by_text("This view is incomplete")).to_be_visible(timeout=60_000)
+        page.get_by_role("link", name="Mail", exact=True).click()
+        expect(page.get_by_role("link", name=markup)).to_be_visible(timeout=60_000)
+        expect(page.get_by_text("This view is incomplete")).to_be_hidden()
 
 
 @pytest.mark.skipif(bool(namespaces.unavailable()), reason="needs network namespaces")

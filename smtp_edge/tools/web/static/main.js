@@ -108,7 +108,7 @@ function showView() {
     cluster && !trouble && (view === overview ? showFindings : showWorst)(cluster),
     h("div.notices", { role: "status" },
       trouble && notice("bad", h("b", "This view is out of date: "), prose(trouble)),
-      showMissing([...(cluster?.missing ?? []), ...(data?.missing ?? [])]),
+      view !== mail && showMissing([...(cluster?.missing ?? []), ...(data?.missing ?? [])]),
       showGaps(data?.gaps ?? []),
       error && error !== trouble && notice("bad", h("b", "This cannot be shown: "), prose(error))),
     cluster && view.show({ ...visit, cluster }),
