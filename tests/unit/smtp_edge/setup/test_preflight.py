@@ -88,3 +88,9 @@ def test_an_unknown_listener_in_a_sinks_rule_is_named(tmp_path: Path, rule: str,
         f"sink disclaimer: its rule names the listener {name}, but this node has only: office, sendmail"
         for name in unknown
     ]
+
+
+def test_a_mistake_in_events_names_that_section(tmp_path: Path) -> None:
+    list_warnings(tmp_path, '[events]\nurl = "http://app:3000/events"\nsecret_file = "secret"')
+    problems = find_problems(load_configuration(tmp_path / "node.toml", files=False)[0])
+    assert [problem.key for problem in problems if "allow_http" in problem.text] == ["events"]
