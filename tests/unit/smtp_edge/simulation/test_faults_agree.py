@@ -71,8 +71,8 @@ def test_the_graph_marks_a_host_that_yields(mesh):
     mesh.host("spare", cost=5)
     mesh.relay("a", exits=["main", "spare"])
     mesh.load("a", 1.5, until=300, domains=20)
-    mesh.hang("main", "rcpt", share=0.25, since=5)
-    mesh.run(4)
+    mesh.way("a", "main", lost_replies=0.3)
+    mesh.run(1)
     assert not mesh.graph("a").nodes["main"]["yields"]
     while not any("yields to spare" in item.text for item in mesh.health(notes=True)):
         assert mesh.now < 300
