@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 import tomllib
+from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
 
 import click
 
 from smtp_edge.base.runtime.manual import find_manual
+from smtp_edge.cli.setup.docs_search import Section, find_sections
 
 PATTERNS = (
     "*.md",
@@ -23,6 +26,8 @@ PATTERNS = (
 """Glob patterns of the files that `smtpmesh docs` lists after the pages, relative to the manual's folder."""
 CODE_OR_HEADING = re.compile(r"(?ms)^```.*?^```|^(?P<level>##+) (?P<title>[^\n]+)")
 """Blocks of code match too, so that a comment in one is not taken for a heading."""
+RESULTS_MAX = 10
+"""Most sections that a search lists, so that the best one stays on the screen."""
 
 
 def list_groups(manual: Path) -> dict[str, dict[str, Path]]:
@@ -65,31 +70,72 @@ def select_section(text: str, name: str) -> str:
     return text[first.start() : next(ends, len(text))]
 
 
+def split_page(name: str, text: str) -> Iterator[Section]:
+    """Yield the introduction of a page, and then each section without its subsections."""
+    title, _, body = text.partition("\n")
+    headings = [found for found in CODE_OR_HEADING.finditer(body) if found["level"]]
+    ends = [*(found.start() for found in headings), len(body)]
+    yield Section(name, title.removeprefix("# "), body[: ends[0]])
+    for found, end in zip(headings, ends[1:], strict=True):
+        yield Section(f"{name}#{build_anchor(found['title'])}", found["title"], body[found.end() : end])
+
+
 @click.command("docs")
-@click.argument("page", default="")
-def docs(page: str) -> None:
-    """List the pages of the manual, or show PAGE. PAGE#SECTION shows one section, such as on-call#exit-down.
+@click.argument("page", nargs=-1)
+@click.option("--search", is_flag=True, help="List the sections that have all the words given in place of PAGE.")
+def docs(page: tuple[str, ...], search: bool) -> None:
+    """List or search the pages of the manual, or show PAGE. PAGE#SECTION shows one section, such as on-call#exit-down.
 
     The pages include the example configuration, the scenarios for `smtpmesh simulate`, the fail2ban filter, the alerts,
-    the dashboard and the gRPC definitions.
+    the dashboard and the gRPC definitions. A search leaves those out, and exits with 1 if it finds nothing.
     """
     manual = find_manual()
+    wanted = " ".join(page)
+    if search:
+        _show_search(manual, wanted)
+    elif wanted:
+        _show_page(manual, wanted)
+    else:
+        _show_groups(manual)
+
+
+def _show_search(manual: Path, query: str) -> None:
+    if not query:
+        raise click.UsageError("--search needs a word, as in `smtpmesh docs --search quota`")
+    sections: list[Section] = []
+    for name, file in list_pages(manual).items():
+        if file.suffix == ".md":
+            sections += split_page(name, file.read_text("utf-8"))
+    try:
+        found = find_sections(sections, query)
+    except sqlite3.OperationalError as error:
+        raise click.ClickException(f"this Python's SQLite cannot search ({error}); use grep in {manual}") from error
+    if not found:
+        raise click.ClickException(f"no section has all words of {query!r}; try fewer or other words")
+    best = found[:RESULTS_MAX]
+    for section in best:
+        click.echo(f"{section.place}\n    {section.text or section.heading}")
+    click.echo(f"\n{len(best)} of {len(found)} found; read the first with `smtpmesh docs {best[0].place}`")
+
+
+def _show_groups(manual: Path) -> None:
+    width = max(map(len, list_pages(manual)), default=0)
+    click.echo(f"Pages in {manual}; read one with `smtpmesh docs PAGE`:")
+    for group, members in list_groups(manual).items():
+        click.echo(f"\n{group}:")
+        for name, file in members.items():
+            click.echo(f"  {name:{width}}  {read_title(file)}")
+
+
+def _show_page(manual: Path, page: str) -> None:
     pages = list_pages(manual)
-    if not page:
-        width = max(map(len, pages), default=0)
-        click.echo(f"Pages in {manual}; read one with `smtpmesh docs PAGE`:")
-        for group, members in list_groups(manual).items():
-            click.echo(f"\n{group}:")
-            for name, file in members.items():
-                click.echo(f"  {name:{width}}  {read_title(file)}")
-        return
     page, _, section = page.partition("#")
     moved = tomllib.loads((manual / "docs" / "moved.toml").read_text("utf-8"))
     name = page.removesuffix(".md").rpartition("/")[2]
     name, _, moved_section = moved.get(name, name).partition("#")
     if name not in pages:
         near = get_close_matches(page, [*pages, *moved], n=1)
-        advice = f"did you mean {near[0]!r}?" if near else "`smtpmesh docs` lists them"
-        raise click.BadParameter(f"there is no page {page!r}; {advice}", param_hint="PAGE")
+        advice = f"did you mean {near[0]!r}?" if near else "`smtpmesh docs` lists them."
+        raise click.BadParameter(f"there is no page {page!r}; {advice} To search, add --search.", param_hint="PAGE")
     text = select_section(pages[name].read_text("utf-8"), moved_section)
     click.echo_via_pager(select_section(text, section).rstrip("\n"))
