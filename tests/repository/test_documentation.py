@@ -131,14 +131,14 @@ def test_a_command_that_does_not_exist_is_found() -> None:
     assert find_fault("node sleep") == "sleep"
 
 
-def test_every_page_is_in_one_of_five_groups() -> None:
-    assert list(GROUPS) == ["Start", "Tasks", "Reference", "How it works", "For developers"]
+def test_every_page_is_in_one_short_group() -> None:
+    assert [group for group, names in GROUPS.items() if len(names) > 10] == []
     assert sorted(name for names in GROUPS.values() for name in names) == sorted(page.stem for page in DOCS)
 
 
-def test_the_index_has_a_row_for_every_other_page_in_its_group() -> None:
+def test_the_index_has_a_line_for_every_other_page_in_its_group() -> None:
     _, *parts = (ROOT / "docs" / "index.md").read_text("utf-8").split("\n## ")
-    listed = {part.partition("\n")[0]: re.findall(r"(?m)^\| \[[^]]+\]\(([\w-]+)\.md\)", part) for part in parts}
+    listed = {part.partition("\n")[0]: re.findall(r"(?m)^- \[[^]]+\]\(([\w-]+)\.md\)", part) for part in parts}
     assert listed == {group: [name for name in names if name != "index"] for group, names in GROUPS.items()}
 
 
