@@ -174,7 +174,7 @@ def test_each_former_page_leads_to_a_present_place() -> None:
 def test_the_places_that_the_product_names_exist() -> None:
     files = [file for package in PACKAGES for file in (ROOT / package).rglob("*.py")]
     source = "".join(file.read_text("utf-8") for file in [*files, ROOT / "deploy/monitoring/alerts.yml"])
-    places = re.findall(r"smtpmesh docs ([a-z-]+(?:#[\w-]+)?)[` ]", source)
+    places = re.findall(r"smtpmesh docs ([a-z][a-z-]*(?:#[\w-]+)?)[` ]", source)
     places += re.findall(r"docs/([a-z-]+\.md(?:#[\w-]+)?)", source)
     assert "install#start-over" in places
     assert [place for place in sorted(set(places)) if not place_exists(MOVED.get(place, place))] == []
