@@ -56,6 +56,7 @@ BOUNCES = {
 READ_EVERY_S = 0.02
 """How often the standard error of a delivery is read. With a shorter time, a flood of it would cost more CPU."""
 DELIVERED = Reply(250, "delivered", "2.0.0")
+BUSY = Reply(451, "all programs of processes_max are running", "4.3.0")
 REFUSED = "the message was refused"
 """The text of a permanent refusal if the program gives none."""
 LATER = "try again later"
@@ -160,9 +161,14 @@ class Exec(Sink):
         return [run.result() for run in runs]
 
     async def _deliver_to(self, delivery: Delivery, recipient: Recipient) -> Reply:
+        """Run the program, unless half of the time has passed before its turn, so that it might be killed halfway."""
         errors = bytearray()
+        loop = asyncio.get_running_loop()
+        start_by = loop.time() + self._program.timeout_s / 2
         try:
             async with asyncio.timeout(self._program.timeout_s), self._turns:
+                if loop.time() > start_by:
+                    return BUSY
                 await offload(_refuse_world_writable, self._command[0])
                 with tempfile.TemporaryFile(dir=self.node.data_dir) as copy:
                     await _write_copy(copy, delivery, recipient)

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from smtp_edge.base.runtime.programs import running
-from smtp_edge.features.applications.exec import OUTPUT_BYTES_MAX, Exec, _feed
+from smtp_edge.features.applications.exec import BUSY, OUTPUT_BYTES_MAX, Exec, _feed
 from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask, deliver
 from tests.support.processes.scene import wait_until
@@ -226,3 +226,14 @@ async def test_a_world_writable_program_may_filter_but_not_deliver(tmp_path, nam
         Exec(command, mode="deliver")
     (reply,) = await deliver(earlier, MAIL)
     assert re.match("451 .* is world-writable", reply)
+
+
+async def test_a_program_is_not_started_with_little_time_left(tmp_path, monkeypatch):
+    sink = Exec([script(tmp_path, "exit 0")], processes_max=1, mode="deliver")
+    sink.outside_servers[0].timeout_s = 1000
+    loop = asyncio.get_running_loop()
+    async with sink._turns:
+        waiting = asyncio.create_task(sink._deliver_to(None, None))
+        await asyncio.sleep(0)
+        monkeypatch.setattr(loop, "time", lambda real=loop.time: real() + 600)
+    assert await waiting == BUSY
