@@ -92,7 +92,7 @@ class Refusal:
     copy: int = 0
     """The number that tells the parts of a divided message apart."""
     count: int = 1
-    """How many recipients were refused at RCPT; 1 for a refusal at another stage."""
+    """How many recipients were refused at RCPT, or in a large part of a message; otherwise 1."""
 
     @property
     def subject(self) -> str:

@@ -9,8 +9,9 @@ next hop may take more recipients at once.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import replace
-from itertools import compress
+from itertools import compress, islice
 
 from router.decision import OutcomeKind
 from router.reading import ABOUT_A_LIMIT, Stage
@@ -21,6 +22,15 @@ from smtp_edge.core.send.attempt import AttemptResult
 
 REST_RECIPIENTS = 1000
 """A larger rest is stored as several deliveries of about this size, because each transaction rewrites its delivery."""
+
+
+def choose_part(attempt: Attempt, count: int) -> None:
+    """Limit an attempt to `count` recipients. Those whose refusal is being withheld go to the rest."""
+    waiting = attempt.waiting
+    recipients = waiting.claim.delivery.recipients
+    part = tuple(islice((item for item in recipients if item not in waiting.withheld), count))
+    attempt.part = waiting.claim.narrow(part)
+    attempt.rest = tuple((Counter(recipients) - Counter(part)).elements())
 
 
 def move_left_out(attempt: Attempt) -> None:
@@ -38,8 +48,12 @@ def move_left_out(attempt: Attempt) -> None:
     )
 
 
-def holds_for_rest(result: AttemptResult) -> bool:
-    """Return True if an attempt has failed, and would have failed in the same way with other recipients."""
+def holds_for_rest(attempt: Attempt) -> bool:
+    """Return True if an attempt has failed, and would have failed in the same way with other recipients.
+
+    A verdict on the content holds only in a message's first delivery, because later the host has taken that content.
+    """
+    result = attempt.result
     if result.kind in (OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT) or result.held or result.unfit:
         return False
     if len(set(result.replies)) > 1:
@@ -47,7 +61,21 @@ def holds_for_rest(result: AttemptResult) -> bool:
     reading = result.reading
     if reading is None:
         return result.own_reply or result.kind is not OutcomeKind.MESSAGE_REFUSED
-    return reading.stage in (Stage.CONNECT, Stage.MAIL) or reading.about in ABOUT_A_LIMIT or reading.is_verdict
+    if reading.stage in (Stage.CONNECT, Stage.MAIL) or reading.about in ABOUT_A_LIMIT:
+        return True
+    return reading.is_verdict and not attempt.part.delivery.copy
+
+
+def is_refused_for_good(result: AttemptResult) -> bool:
+    """Return True if all recipients of a transaction have got 5yz."""
+    return result.kind is OutcomeKind.MESSAGE_REFUSED and all(reply and reply.permanent for reply in result.replies)
+
+
+def list_silent_hops(attempt: Attempt) -> tuple[str, ...]:
+    """Return the ids of the hops that the rest of an attempt avoids, because they have left its message unanswered."""
+    others = [hop_id for hop_id in dict.fromkeys(attempt.waiting.hung_at) if hop_id != attempt.hop.id]
+    has_stayed_silent = attempt.silence is not None and attempt.result.kind is OutcomeKind.IN_DOUBT
+    return (*others, attempt.hop.id) if has_stayed_silent else tuple(others)
 
 
 def extend_to_rest(attempt: Attempt) -> None:

@@ -16,6 +16,8 @@ from smtp_edge.envelope import Recipient
 MATCHED_CHARACTERS_MAX = 80
 HOPS_MAX = 4
 """Most exits that a note names. The earliest are dropped."""
+LARGE_PART_MIN = 10
+"""The refusal of a part with this many recipients counts for each, since a cap may still let a smaller part pass."""
 RETURN_FIRST_S = 5.0
 """The age from which mail that exits refuse may return to a node. It doubles with each transfer of the message.
 
@@ -50,6 +52,11 @@ def has_failed_at(claim: Claim, hop_id: str) -> bool:
     return claim.delivery.last_hop == hop_id and bool(wait.refusal or wait.sink_failures)
 
 
+def is_large_part(claim: Claim) -> bool:
+    """Return True if a delivery has many recipients, and its message has further ones."""
+    return claim.entry.other_recipients > 0 and len(claim.delivery.recipients) >= LARGE_PART_MIN
+
+
 def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: float, at: datetime) -> Refusal:
     """Build the router's record of an exit's negative reply to a delivery. `reading` is what the reply means.
 
@@ -71,7 +78,7 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
     recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
     sender = claim.entry.envelope.sender
     is_repeat = has_failed_at(claim, hop_id)
-    count = len(claim.delivery.recipients) if recipient else 1
+    count = len(claim.delivery.recipients) if recipient or is_large_part(claim) else 1
     queue_id, copy = claim.key
     return Refusal(queue_id, sender, reading, reply, first_at, in_run, recipient, (), is_repeat, copy, count)
 

@@ -112,9 +112,16 @@ class Reporting:
         deadline = self.find_deadline(entry, delivery)
         return replace(entry, expires_at=deadline) if deadline else entry.with_lifetime(self.policy.lifetime_s)
 
-    def limit_retry(self, entry: QueueEntry, delivery: QueuedDelivery, retry_at: datetime) -> datetime:
-        """Return the time of a retry, or the delivery's deadline if that is earlier, so that it bounces on time."""
-        return min(retry_at, self.find_deadline(entry, delivery) or retry_at)
+    def limit_retry(self, entry: QueueEntry, delivery: QueuedDelivery, retry_at: datetime, at: datetime) -> datetime:
+        """Return the time of a retry, or the delivery's deadline if that is earlier, so that it bounces on time.
+
+        The deliveries of a divided message are also retried when their warning or expiry is due, to share one notice.
+        """
+        times = [retry_at, self.find_deadline(entry, delivery) or retry_at]
+        if entry.other_recipients and not entry.envelope.verp:
+            warning_at = entry.received_at + timedelta(seconds=self.policy.delay_notice_s)
+            times += [time for time in (warning_at, entry.expires_at) if time > at]
+        return min(times)
 
 
 def wants_report(recipient: Recipient, action: RecipientAction) -> bool:

@@ -3,6 +3,8 @@
 Limits and `route` sinks divide a message, and each delivery would cause a bounce of its own. While others are under
 way, an outcome is therefore stored with a *draft*: its bounce, deferred for some minutes. When the others have ended,
 one joint bounce replaces the drafts. After a crash, the drafts are sent as they are.
+
+Warnings of delay and notices of success are joined in the same way, but wait only for deliveries of their own class.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ MESSAGES_MAX = 200
 RESULTS_MAX = 1000
 """A bounce waits for no further failures once it names this many recipients."""
 CHECKED_MAX = 4
-"""Most deliveries that one check reads."""
+"""Most deliveries without a draft that one check reads."""
 UNDER_WAY = (DeliveryState.QUEUED, DeliveryState.CLAIMED)
 AWAITS_OTHERS = Wait(WaitReason.NO_HOP, "this bounce waits for the other recipients of its message")
 
@@ -63,6 +65,9 @@ class Failures:
     first_id: str
     queue_ids: set[str]
     """The ids of the message before and after the expansion of its aliases."""
+    awaits_other_routes: bool
+    told: set[Key] = field(default_factory=set)
+    """The deliveries that have a draft."""
     drafts: dict[Key, tuple[RecipientResult, ...]] = field(default_factory=dict)
     writes: list[asyncio.Event] = field(default_factory=list)
     """For each draft, an event that is set when its write has ended."""
@@ -80,12 +85,13 @@ class JointBounces:
     async def write(self, claim: Claim, settlement: Settlement, write: Callable[[Settlement], Awaitable[None]]) -> None:
         """Store a delivery's outcome through `write`, with a draft in place of its bounce if others may fail too."""
         has_failed = any(result.action is RecipientAction.FAILED for result in settlement.told)
-        failures = await self._open_failures(claim) if has_failed else None
+        failures = await self._open_failures(claim, has_failed=has_failed) if settlement.told else None
         if failures is None:
             await write(settlement)
             return
         draft = _build_draft(settlement.reports[0], failures.until_at + DRAFT_MARGIN)
         failures.drafts[draft.entry.queue_id, 0] = settlement.told
+        failures.told.add(claim.key)
         failures.queue_ids.add(claim.entry.queue_id)
         if claim.entry.client.startswith(EXPANSION):  # its bounce conceals the targets of aliases
             failures.entry = claim.entry
@@ -96,7 +102,7 @@ class JointBounces:
         finally:
             written.set()
 
-    async def _open_failures(self, claim: Claim) -> Failures | None:
+    async def _open_failures(self, claim: Claim, *, has_failed: bool) -> Failures | None:
         """Return the failures that a delivery's failure joins, or None if it bounces by itself."""
         entry = claim.entry
         first_id = entry.client.removeprefix(f"{EXPANSION} ") if entry.client.startswith(EXPANSION) else entry.queue_id
@@ -104,7 +110,9 @@ class JointBounces:
         recipients_count = len(entry.envelope.recipients) + entry.other_recipients
         is_part = first_id != entry.queue_id or len(claim.delivery.recipients) < recipients_count
         if is_part and key not in self._open and len(self._open) < MESSAGES_MAX:
-            failures = Failures(claim, entry, self._context.clock() + GATHER, first_id, {first_id, entry.queue_id})
+            failures = Failures(
+                claim, entry, self._context.clock() + GATHER, first_id, {first_id, entry.queue_id}, has_failed
+            )
             if await self._may_fail_soon(failures) and key not in self._open:
                 self._open[key] = failures
                 self._context.tasks.spawn(self._gather(key, failures))
@@ -131,13 +139,14 @@ class JointBounces:
         """
         first = failures.first
         states = (*UNDER_WAY, DeliveryState.DEFERRED) if first.delivery.wait.reason else UNDER_WAY
-        awaits_other_routes = self._context.clock() < failures.until_at - GATHER + OTHER_ROUTES
-        class_ids = () if awaits_other_routes else (first.delivery.class_id,)
+        is_early = self._context.clock() < failures.until_at - GATHER + OTHER_ROUTES
+        class_ids = () if failures.awaits_other_routes and is_early else (first.delivery.class_id,)
         selection = Selection(queue_ids=tuple(sorted(failures.queue_ids)), class_ids=class_ids, states=states)
-        found = (await self._context.store.find(selection, CHECKED_MAX)).found
+        told = {first.key, *failures.told}
+        found = (await self._context.store.find(selection, CHECKED_MAX + len(told))).found
         # With VERP, each delivery has a sender of its own.
         return any(
-            other.key != first.key and other.entry.envelope.sender == first.entry.envelope.sender for other in found
+            other.key not in told and other.entry.envelope.sender == first.entry.envelope.sender for other in found
         )
 
     async def _gather(self, key: tuple[str, str], failures: Failures) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +12,7 @@ from smtp_edge.base.smtp.peer_extension import TOKEN
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.settle import joint_bounces
 from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, idle, message, refused
 from tests.waiting import until
@@ -128,3 +130,47 @@ async def test_sending_pauses_while_the_outcomes_of_300_recipients_are_unrecorde
         disk.set()
         await idle(bench)
     assert len(bench.client.attempts) == 6
+
+
+def answer_each(reply_for, stage=Stage.RCPT):
+    """Return a host's answer that gives all recipients of a transaction the reply for the first one."""
+
+    def answer(hop, job):
+        reply = reply_for(job.envelope.recipients[0].address) if job.envelope.sender else OK
+        if reply is OK:
+            return accepted(hop, job)
+        return AttemptResult(OutcomeKind.MESSAGE_REFUSED, (reply,) * len(job.envelope.recipients), reply, stage=stage)
+
+    return answer
+
+
+def list_notices(bench):
+    notices = (job.data.inline.decode() for _, job in bench.client.attempts if not job.envelope.sender)
+    return [sorted(re.findall(r"Final-Recipient: rfc822; (\w+)", notice)) for notice in notices]
+
+
+@pytest.mark.parametrize(("known", "code", "notices"), [("", 550, []), ("u2", 250, [["u0", "u1"]])])
+async def test_a_stranger_is_refused_in_the_session_if_all_parts_are(tmp_path, known, code, notices):
+    async with build_bench(tmp_path, cut_through=True) as bench:
+        bench.client.answer = answer_each(lambda address: OK if address[:2] == known else NO_USER)
+        reply = await bench.acceptor.accept(replace(message(*people(3)), stranger=True))
+        await idle(bench)
+    assert (reply.code, list_notices(bench)) == (code, notices)
+
+
+@pytest.mark.parametrize(("first", "sizes", "bounced"), [("u0", [2], 6), ("u2", [2, 2, 2], 2)])
+async def test_only_a_verdict_on_the_first_part_holds_for_all(tmp_path, first, sizes, bounced):
+    virus = Reply(554, "A virus was found", "5.7.1")
+    async with build_bench(tmp_path) as bench:
+        bench.client.answer = answer_each(lambda address: virus if address[:2] == first else OK, Stage.DOT)
+        await bench.acceptor.accept(message(*people(6)))
+        await idle(bench)
+    assert (list_sizes(bench), [len(names) for names in list_notices(bench)]) == (sizes, [bounced])
+
+
+async def test_the_parts_share_a_notice_of_success(tmp_path):
+    recipients = tuple(Recipient(address, notify=Notify.SUCCESS) for address in people(5))
+    async with build_bench(tmp_path) as bench:
+        await bench.acceptor.accept(replace(message(), envelope=Envelope(SENDER, recipients)))
+        await idle(bench)
+    assert [len(names) for names in list_notices(bench)] == [5]
