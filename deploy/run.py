@@ -253,6 +253,11 @@ def run_parts(names):
         rows.append(f"{name:<12}{time.monotonic() - part_began:5.0f} s  {'FAILED' if code else 'passed'}")
     if len(rows) > 1:
         print("", *rows, f"{DURATIONS} has the time of each test.", sep="\n")
+    return conclude(failed, began)
+
+
+def conclude(failed, began):
+    """Print the last line, which names what has `failed` since the time `began`. Return the exit code."""
     verdict = f"FAILED: {', '.join(failed)}; the reasons are above" if failed else "Everything passed"
     print(f"\n{verdict} ({time.monotonic() - began:.0f} s).", flush=True)
     return 1 if failed else 0
@@ -285,8 +290,12 @@ def test_changed(arguments):
         say(f"no tests belong to the changes since {base}, so only the linters run")
         return check()
     say("testing {}".format(" ".join(paths)))
+    began = time.monotonic()
     code = test_and_check("-q", "-m", "not (peer or alone or release)", *parallel(QUICK_WORKERS, "worksteal"), *paths)
-    return 0 if code == NO_TESTS_COLLECTED else code  # all tests of a module may need another program
+    if code == INTERRUPTED:
+        return code
+    has_passed = code in (0, NO_TESTS_COLLECTED)  # all tests of a module may need another program
+    return conclude([] if has_passed else ["test --changed"], began)
 
 
 def list_changed_files(base):

@@ -114,12 +114,13 @@ def test_without_changes_only_the_linters_run(commands: list[list[str]], monkeyp
 )
 @pytest.mark.usefixtures("commands")
 def test_a_change_fails_if_a_linter_or_a_test_fails(
-    monkeypatch: pytest.MonkeyPatch, of_linters: int, of_pytest: int, code: int
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], of_linters: int, of_pytest: int, code: int
 ) -> None:
     monkeypatch.setattr(run, "list_changed_files", lambda base: ["router/engine.py"])
     monkeypatch.setattr(run, "check", lambda output: of_linters)
     monkeypatch.setattr(run, "pytest", lambda *arguments: of_pytest)
     assert run.main(["test", "--changed"]) == code
+    assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED" if code else "Everything passed")
 
 
 @pytest.mark.peer("git")
