@@ -71,7 +71,8 @@ def _describe_shadowed_patterns(rule: RouteRule, taken: dict[tuple[bool, str], s
     for written in rule.recipients or rule.domains:
         pattern = personal, (ADDRESSES if personal else DOMAINS).parse(written)
         if taken.get(pattern, rule.name) != rule.name:
-            yield f"route {rule.name} never matches {written}: route {taken[pattern]} matches it first"
+            advice = "" if takes_all else f"; move {rule.name} above {taken[pattern]}"
+            yield f"route {rule.name} never matches {written}: route {taken[pattern]} matches it first{advice}"
         if takes_all:
             taken.setdefault(pattern, rule.name)
 

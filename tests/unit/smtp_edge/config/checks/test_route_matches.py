@@ -85,6 +85,12 @@ def test_an_account_that_a_header_alone_selects_is_named(route: Any, general: An
     assert [text.startswith("route r0 is chosen by a header field alone") for text in said] == [True] * warned
 
 
+def test_a_narrower_route_below_the_general_one_is_told_to_move_up() -> None:
+    narrow = {"senders": ["news.example"]}
+    assert "route r1 never matches *: route r0 matches it first; move r1 above r0" in find_warnings(load({}, narrow))
+    assert not any("never matches" in text for text in find_warnings(load(narrow, {})))
+
+
 def test_a_pattern_that_an_earlier_route_takes_is_named_in_any_spelling() -> None:
     routes = [{"domains": ["bücher.example"]}, {"domains": ["xn--bcher-kva.example"]}]
     routes += [{"recipients": ["Bob@a.example"]}, {"recipients": ["<bob@a.example>"]}, {}]
