@@ -172,6 +172,8 @@ def narrow_recipients(
         kept = [outcome for outcome in record.outcomes if is_wanted(outcome)]
         del record.outcomes[:]
         record.outcomes.extend(kept)
+    for outcome in record.outcomes:
+        outcome.recipient_count = len(outcome.recipients)
     for recipients in (record.recipients, *(outcome.recipients for outcome in record.outcomes)):
         recipients[:] = sorted(recipients, key=lambda address: not meets(named, address))[:count_max]
 

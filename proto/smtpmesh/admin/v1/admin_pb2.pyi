@@ -3046,6 +3046,7 @@ class MailOutcome(_message.Message):
     UNVERIFIED_FIELD_NUMBER: _builtins.int
     MAY_BE_LOST_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    RECIPIENT_COUNT_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """waiting, held, delivered, complained, bounced, bounced-later, removed, refused,"""
     next_hop: _builtins.str
@@ -3069,6 +3070,8 @@ class MailOutcome(_message.Message):
     """the exit accepted the mail in a period in which it lost canaries"""
     cause: _builtins.str
     """why the mail waits or was late, as in QueuedDelivery"""
+    recipient_count: _builtins.int
+    """also of those that `recipients_max` leaves out; 0 from earlier releases"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """passed (to another node), expanded (by a list or an alias)"""
@@ -3089,10 +3092,11 @@ class MailOutcome(_message.Message):
         unverified: _builtins.bool = ...,
         may_be_lost: _builtins.bool = ...,
         cause: _builtins.str = ...,
+        recipient_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipient_count", b"recipient_count", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
