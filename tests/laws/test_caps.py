@@ -23,6 +23,7 @@ def test_mail_beyond_a_cap_waits_for_the_next_period(cap, nodes, recipients):
     setup = Setup(nodes, (Provider("main", cap=cap),), (Stream("shop", 2, 3, 18, recipients=recipients),))
     mesh = play(setup, 1, drain_max_s=400).mesh
     assert (mesh.bounced, mesh.delivered) == (0, 30)
+    assert max(mesh.ledger.delays_s) > cap.period_s
 
 
 def test_a_second_outage_proves_nothing_about_the_backlog_of_the_first():

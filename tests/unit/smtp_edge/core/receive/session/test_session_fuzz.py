@@ -41,7 +41,8 @@ class Model(RuleBasedStateMachine):
     def begin(self, flags: int) -> None:
         self.ordeal = SessionOrdeal(self.loop, flags)
         self.greeted = self.mail = self.chunked = False
-        self.recipients_count = self.accepted_count = 0
+        self.recipients = set()
+        self.accepted_count = 0
         self.octets = b""
         assert self.ordeal.say(b"") == ["220 relay.test ESMTP smtpmesh"]
 
@@ -53,7 +54,7 @@ class Model(RuleBasedStateMachine):
 
     def forget(self) -> None:
         self.mail = self.chunked = False
-        self.recipients_count, self.octets = 0, b""
+        self.recipients, self.octets = set(), b""
 
     @rule(verb=st.sampled_from([b"HELO", b"EHLO"]))
     def hello(self, verb: bytes) -> None:
@@ -80,7 +81,8 @@ class Model(RuleBasedStateMachine):
     def add_recipient(self, path: bytes) -> None:
         expected = RECIPIENTS[path] if self.mail and not self.chunked else "503 5.5.1"
         assert self.say(b"RCPT TO:" + path + b"\r\n")[:9] == expected
-        self.recipients_count += expected == "250 2.1.5"
+        if expected == "250 2.1.5":
+            self.recipients.add(path)
 
     @rule(path=st.sampled_from(sorted(RECIPIENTS)))
     def begin_transaction(self, path: bytes) -> None:
@@ -94,7 +96,7 @@ class Model(RuleBasedStateMachine):
     def send_data(self, lines: list[bytes]) -> None:
         if not self.mail or self.chunked:
             assert self.say(b"DATA\r\n")[:9] == "503 5.5.1"
-        elif not self.recipients_count:
+        elif not self.recipients:
             assert self.say(b"DATA\r\n")[:9] == "554 5.5.1"
         else:
             assert self.say(b"DATA\r\n").startswith("354 ")
@@ -105,7 +107,7 @@ class Model(RuleBasedStateMachine):
     @rule(octets=st.sampled_from([b"", b"x", b".", b"\r\n", b".\r\n", b"\r\n.\r\nQUIT\r\n"]), last=st.booleans())
     def send_chunk(self, octets: bytes, last: bool) -> None:
         reply = self.say(b"BDAT %d%s\r\n" % (len(octets), b" LAST" if last else b"") + octets)
-        if not self.mail or not self.recipients_count:
+        if not self.mail or not self.recipients:
             assert reply[:9] == ("554 5.5.1" if self.mail else "503 5.5.1")
             return
         self.chunked = True
@@ -124,7 +126,7 @@ class Model(RuleBasedStateMachine):
         self.accepted_count += 1
         Model.accepted_total += 1
         assert self.ordeal.acceptor.messages[-1].data.inline == data
-        assert len(self.ordeal.acceptor.messages[-1].envelope.recipients) == self.recipients_count
+        assert len(self.ordeal.acceptor.messages[-1].envelope.recipients) == len(self.recipients)
         self.forget()
 
     @invariant()
