@@ -90,7 +90,7 @@ class Explanations:
         return Decision(
             class_id=query.class_id,
             chosen=selected.link.hop if selected is not None else None,
-            rule=str(selected.rule if selected is not None else choice),
+            rule=str(decided.rule or choice),
             candidates=tuple(self._annotate(candidate, links[candidate.hop], case) for candidate in shown),
             view=self.views.snapshot.root,
             now=case.now,
@@ -120,12 +120,16 @@ class Explanations:
             paths.update({way.link.hop: set() for way in allowed})
             for way in allowed:
                 paths[way.link.hop].add(way.exit)
+        rule = selected.rule if selected is not None else None
+        is_pinned = case.view.is_pinned(case.now)
+        if selected is not None and selected.link.hop in closed.here and not is_pinned:
+            rule = Rule.TRIAL
         return DecidedCase(
             case=case,
             fallback_case=self.direct.open_fallback_case(case) if case.view.fallbacks else case,
             chosen=selected.link if selected is not None else None,
-            rule=selected.rule if selected is not None else None,
-            pin=case.view.pin if case.view.is_pinned(case.now) else None,
+            rule=rule,
+            pin=case.view.pin if is_pinned else None,
             tiers_in_use=in_use,
             closed=closed.here,
             paths=paths,

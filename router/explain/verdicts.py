@@ -174,7 +174,7 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
         return "it takes mail only if the MX hosts refuse this node's address or cannot be reached"
     if decided.rule is Rule.PROMISED:
         return "another host has had less than its promised share"
-    if decided.rule is Rule.TRIAL or (chosen is not None and chosen.hop in decided.closed):
+    if decided.rule is Rule.TRIAL:
         return "the next message tests a host that has failed before"
     if link.is_exit and (reason := _explain_by_tier(decided, link) or _explain_by_scores(decided, link)):
         return reason

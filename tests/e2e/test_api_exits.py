@@ -138,7 +138,7 @@ def test_of_several_requests_only_the_recipient_that_failed_is_tried_again(folde
         assert send(relay, FOR_A_LIST, "ann", "bob", "cat")[0] == 250
         wait_until(lambda: len(provider.sent) > 2 and not list_waiting(relay), 30, "three messages")
     assert [call.recipients for call in provider.sent] == [["ann@demo.test"], ["bob@demo.test"], ["cat@demo.test"]]
-    assert "queued as provider-id-1 provider-id-2" in relay.server.log.read_text()
+    assert all(f"queued as provider-id-{number}" in relay.server.log.read_text() for number in (1, 2))
 
 
 def test_retry_after_and_the_quota_of_an_ses_account_are_obeyed(folder: Path) -> None:

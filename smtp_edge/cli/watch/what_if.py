@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from router.class_ids import name_route
+from router.class_ids import name_route, split_class_id
 from router.hop_ids import name_hop
 from smtp_edge.admin import messages as pb
 from smtp_edge.admin.wording import list_unproven, name_node
@@ -55,7 +55,8 @@ class Slow(click.ParamType):  # type: ignore[type-arg]
 def show_what_if(answer: pb.WhatIfResponse, *, is_load_given: bool = True) -> str:
     """Format the mail flow of each class now and after the assumed change, side by side."""
     parts = [f"messages per second, as {answer.node_name} sees the cluster (database {answer.database_root[:8]})"]
-    for item in answer.classes:
+    usual = [item for item in answer.classes if not _is_idle_size(item, answer)]
+    for item in usual or answer.classes:
         is_load_known = is_load_given or answer.current_load or not _has_guess(item.now)
         lines = _show_rates(item, answer.period_s) if is_load_known else _show_shares(item)
         lines += [f"now: {printable(fault)}" for fault in item.faults]
@@ -64,6 +65,12 @@ def show_what_if(answer: pb.WhatIfResponse, *, is_load_given: bool = True) -> st
         parts.append("\n".join(lines))
     load = "The offered load is what clients submit now.\n" if answer.current_load else ""
     return "\n\n".join([*parts, load + ASSUMED])
+
+
+def _is_idle_size(item: pb.ClassForecast, answer: pb.WhatIfResponse) -> bool:
+    """Return True for a class of large messages that clients are not known to submit."""
+    _, above_bytes = split_class_id(item.class_id)
+    return above_bytes > 0 and not (answer.current_load and item.now.offered_mps)
 
 
 def _has_guess(part: pb.Forecast) -> bool:

@@ -2,6 +2,7 @@
 
 from smtp_edge.admin.wording import reword_found, reword_routing
 from smtp_edge.cli.watch.routing import show_routes
+from smtp_edge.cli.watch.what_if import show_what_if
 from smtp_edge.core.queue.history_lines import AttemptLine
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -26,3 +27,9 @@ def test_the_table_of_large_messages_is_shown_only_if_it_matters():
     assert "over 40 MiB" in show_routes(table, wide=True)
     table.routes[1].backlog = 1
     assert "over 40 MiB" in show_routes(table)
+
+
+def test_a_forecast_leaves_out_large_messages_that_nobody_sends():
+    classes = [pb.ClassForecast(class_id=name) for name in ("default", "default>41943040")]
+    assert "over 40 MiB" not in show_what_if(pb.WhatIfResponse(classes=classes))
+    assert "over 40 MiB" in show_what_if(pb.WhatIfResponse(classes=classes[1:]))

@@ -47,6 +47,7 @@ def test_all_readers_agree_in_both_routes(mesh, name):
         for shown in (route, explained.route):
             assert (find_main(shown).state, find_main(shown).share) == (state, 0)
             assert [tier.state for tier in shown.tiers] == ["out", "out"]
+        assert not explained.chosen or explained.route.rule == "trial"
         assert explained.bound_mps == 0
         (forecast,) = ask_for(mesh, "WhatIf", class_id=route.class_id, load_mps=1).classes
         assert words in next(text for text in forecast.faults if text.startswith("main "))

@@ -26,6 +26,7 @@ from smtp_edge.setup.reload import ReloadReport
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.e2e import reflection_client
+from tests.support.simulation.example_meshes import refuse
 from tests.unit.smtp_edge.admin.network_calls import call_over_tls, network_address
 from tests.unit.smtp_edge.admin.views import PEER, FakeView, Served, make_identity
 from tests.unit.smtp_edge.cli.invocations import ask, cells, show
@@ -436,7 +437,8 @@ def test_status_shows_what_the_node_goes_by_and_what_a_reload_left_open(served: 
     assert lines[first + 1 : first + 3] == ["the last reload was refused:", "node.toml: a.b: is required"]
 
 
-def test_the_list_of_hosts_has_no_peers(served):
-    links = json.loads(show(served, "host", "list", "--json"))["links"]
-    assert {link["hop"].partition(":")[0] for link in links} == {"host"}
-    assert show(served, "host", "list").split()[:6] == ["host", "node", "state", "cost", "routes", "a"]
+def test_the_list_of_hosts_has_the_states_of_the_routing_table(served):
+    refuse(served.view.engine, "a", "default", served.view.now())
+    hosts = json.loads(show(served, "host", "list", "--local", "--json"))["hosts"]
+    assert {host["hop"].partition(":")[0] for host in hosts} == {"host"}
+    assert show(served, "host", "list", "--local").split()[:6] == ["host", "state", "routes", "reason", "a", "refusing"]

@@ -42,7 +42,7 @@ def test_a_routing_table_in_plain_text() -> None:
         "    next hop  kind  verdict    state  share  capacity  latency  in use",
         "    c         host  chosen     up     100%   80.0/s    52 ms    5/8",
         "    a         host  edge-down  down   -      -         -        0/4",
-        "    edge-down: is down, or refuses sessions",
+        "    edge-down: is down, hangs, or refuses sessions",
         "    a capacity is what one node gets from a next hop; the other nodes have links of their own",
     ]
 
