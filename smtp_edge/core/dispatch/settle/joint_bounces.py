@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
@@ -72,6 +73,15 @@ class Failures:
     writes: list[asyncio.Event] = field(default_factory=list)
     """For each draft, an event that is set when its write has ended."""
 
+    def add(self, settlement: Settlement) -> Settlement:
+        """Record an outcome, and return it with a draft in place of its bounce."""
+        bounce, *events = settlement.reports
+        draft = _build_draft(bounce, self.until_at + DRAFT_MARGIN)
+        self.drafts[draft.entry.queue_id, 0] = settlement.told
+        self.told.add((settlement.queue_id, settlement.copy))
+        self.queue_ids.add(settlement.queue_id)
+        return replace(settlement, reports=(draft, *events))
+
 
 class JointBounces:
     """Collects the failures of each message. `store` commits an update of the queue, and insists on it."""
@@ -89,18 +99,37 @@ class JointBounces:
         if failures is None:
             await write(settlement)
             return
-        draft = _build_draft(settlement.reports[0], failures.until_at + DRAFT_MARGIN)
-        failures.drafts[draft.entry.queue_id, 0] = settlement.told
-        failures.told.add(claim.key)
-        failures.queue_ids.add(claim.entry.queue_id)
         if claim.entry.client.startswith(EXPANSION):  # its bounce conceals the targets of aliases
             failures.entry = claim.entry
         written = asyncio.Event()
         failures.writes.append(written)
         try:
-            await write(replace(settlement, reports=(draft,)))
+            await write(failures.add(settlement))
         finally:
             written.set()
+
+    @contextlib.asynccontextmanager
+    async def joining(self, endings: Sequence[tuple[Claim, Settlement]]) -> AsyncIterator[list[Settlement]]:
+        """Yield outcomes for the caller to store in one commit, and then join the bounces of each message's parts."""
+        at = self._context.clock()
+        settlements = [settlement for _, settlement in endings]
+        groups = defaultdict[tuple[str, str, str], list[int]](list)
+        for index, (claim, settlement) in enumerate(endings):
+            if settlement.reports and not settlement.reports[0].entry.has_events:
+                groups[claim.entry.queue_id, claim.entry.envelope.sender, claim.delivery.class_id].append(index)
+        joined = []
+        for indexes in groups.values():
+            if len(indexes) < 2 or sum(len(settlements[index].told) for index in indexes) > RESULTS_MAX:
+                continue
+            first, _ = endings[indexes[0]]
+            failures = Failures(first, first.entry, at, first.entry.queue_id, set(), awaits_other_routes=False)
+            for index in indexes:
+                settlements[index] = failures.add(settlements[index])
+            joined.append(failures)
+        yield settlements
+        for failures in joined:
+            with contextlib.suppress(StoreError):  # the drafts are then sent when they are due
+                await self._replace_drafts(failures)
 
     async def _open_failures(self, claim: Claim, *, has_failed: bool) -> Failures | None:
         """Return the failures that a delivery's failure joins, or None if it bounces by itself."""

@@ -10,10 +10,12 @@ from router.decision import OutcomeKind
 from router.reading import Stage
 from smtp_edge.base.smtp.peer_extension import TOKEN
 from smtp_edge.base.storage.errors import StoreError
+from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.settle import joint_bounces
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, Notify, Recipient
 from smtp_edge.reply import Reply
+from tests.unit.smtp_edge.control.queue_orders import order
 from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, idle, message, refused
 from tests.waiting import until
 
@@ -174,3 +176,13 @@ async def test_the_parts_share_a_notice_of_success(tmp_path):
         await bench.acceptor.accept(replace(message(), envelope=Envelope(SENDER, recipients)))
         await idle(bench)
     assert [len(names) for names in list_notices(bench)] == [5]
+
+
+async def test_an_operators_bounce_covers_all_parts(tmp_path):
+    async with build_bench(tmp_path) as bench:
+        bench.client.answer = answer_each(lambda _address: Reply(452, "Mailbox full", "4.2.2"))
+        await bench.acceptor.accept(message(*people(6)))
+        await until(lambda: bench.counters.deferred >= 3 and not bench.dispatcher.active_count)
+        await order(bench, OrderAction.BOUNCE)
+        await idle(bench)
+    assert [len(names) for names in list_notices(bench)] == [6]
