@@ -56,7 +56,9 @@ BUGS: dict[str, Sequence[Patch]] = {
     "250_before_the_copy": [Patch(Feed.wait_kept, "self._owner.when_kept(", "(lambda then, _: then(True))(")],
     "copies_on_own_machine": [Patch(Cluster.find_candidates, "node.node_id not in machine", "True")],
     "copies_ignore_tags": [Patch(capture.leave_out, "if not (refused or left_out):", "if True:")],
-    "keeper_drops_orphans": [Patch(states.judge_orphans, "return Verdict.TAKE_OVER", "return Verdict.DROP")],
+    "keeper_drops_orphans": [
+        Patch(states.judge_orphans, "return TakeoverVerdict.TAKE_OVER", "return TakeoverVerdict.DROP")
+    ],
     "owner_keeps_what_was_taken": [Patch(Feed._give_up_taken, "if taken:", "if False:")],
     "keeper_misses_ends": [Patch(Feed.add, "self._owner.add(changes)", "self._owner.add(replace(changes, ended=[]))")],
     "takeover_drops_tls_rule": [

@@ -296,7 +296,7 @@ REMOVALS = {
     ),
     # Hangs
     "ejection": Removal(
-        scenarios.host_hangs_after_dot, "mean delay", Patch(Hangs.eject, "self.is_ejected = True", "return")
+        scenarios.host_hangs_after_dot, "mean delay", Patch(Hangs._eject, "self.state = HangState.MUTE", "return")
     ),
     "leaving": Removal(
         scenarios.host_hangs_at_rcpt,
@@ -306,7 +306,7 @@ REMOVALS = {
     "single tests": Removal(
         scenarios.only_host_hangs_for_good,
         "mean delay",
-        Patch(Hangs.is_mute, "return self.is_ejected and", "return False and"),
+        Patch(Hangs.is_mute, "if self.state is HangState.SLOW:", "return False\n    if False:"),
     ),
     "freed connection": Removal(
         scenarios.dead_sessions_fill_host,
