@@ -14,7 +14,7 @@
 within each round, and each starts cold. Both may open 20 connections to a destination and 200 in all. For Postfix a
 destination is a domain, and for smtpmesh it is all domains of an operator together. Postfix caches TLS sessions and
 reuses connections, but does not look for MTA-STS policies. With `--release`, an earlier commit takes part too.
-Each relay chooses its own curve for TLS, and the table shows the curves that the hosts have seen.
+Both relays use the curve X25519 for TLS, and the table shows the curves that the hosts have seen.
 
 `parts` divides the processor time of one worker and of Postfix between their own code, libraries, OpenSSL and the
 kernel. It needs perf and py-spy; `tests/bench/lab/relays/sampling.py` has the method.
@@ -89,6 +89,16 @@ POSTFIX = {
     "smtp_tls_session_cache_database": "btree:$data_directory/smtp_scache",
     "smtp_tls_connection_reuse": "yes",
 }
+OPENSSL = """\
+openssl_conf = modules
+[modules]
+ssl_conf = contexts
+[contexts]
+system_default = defaults
+[defaults]
+Groups = X25519:P-256
+"""
+"""Postfix prefers X25519 by its own settings. A node follows those of OpenSSL, which differ between machines."""
 RIVAL = "Postfix"
 CASES: dict[str, Callable[[], Iterator[str]]] = {"usual": draw_usual_domains, "new": list_new_domains}
 
@@ -284,6 +294,8 @@ async def open_internet(place: Ground) -> Internet:
     await asyncio.to_thread(
         subprocess.check_call, ["mount", "--bind", place.memory / "resolv.conf", "/etc/resolv.conf"]
     )
+    (place.memory / "openssl.cnf").write_text(OPENSSL)
+    os.environ["OPENSSL_CONF"] = str(place.memory / "openssl.cnf")
     internet = Internet(MESSAGE)
     await internet.open(write_pem(place.memory / "mx.pem"))
     return internet

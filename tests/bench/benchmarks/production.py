@@ -174,6 +174,8 @@ class Figures:
 
     rate: float
     processor_ms: float
+    loop_ms: float | None
+    """The part of `processor_ms` that a node spends on its event loop, which bounds the rate of one worker."""
     memory_mb: float
     idle_mb: float
     small_p99_ms: float | None
@@ -242,14 +244,16 @@ def main() -> None:
 
 def show_rounds(rounds: list[dict[str, dict[str, Figures]]]) -> str:
     """Return a table with a row for each case and relay. The last column compares rates within each round."""
-    heading = "case, relay, messages/s, processor ms, peak MiB, above idle, small p99 ms, times Postfix"
+    heading = "case, relay, messages/s, processor ms, loop ms, peak MiB, above idle, small p99 ms, times Postfix"
     rows = [heading.split(", ")]
     for name, relays in rounds[0].items():
         theirs = [results[name]["Postfix"] for results in rounds]
         for relay in relays:
             runs = [results[name][relay] for results in rounds]
             row = [name, relay, spread([it.rate for it in runs], digits=0 if runs[0].rate > 100 else 1)]
-            row += [spread([it.processor_ms for it in runs]), spread([it.memory_mb for it in runs], digits=0)]
+            row += [spread([it.processor_ms for it in runs])]
+            row += [spread([it.loop_ms for it in runs if it.loop_ms is not None])]
+            row += [spread([it.memory_mb for it in runs], digits=0)]
             row += [spread([it.memory_mb - it.idle_mb for it in runs], digits=0)]
             row += [spread([it.small_p99_ms for it in runs if it.small_p99_ms is not None], digits=0)]
             ratios = [one.rate / other.rate for one, other in zip(runs, theirs, strict=True) if one is not other]
@@ -305,11 +309,13 @@ def measure(contender: Contender, case: Case, count: int, place: Ground, endpoin
         settled_at = time.monotonic() + (0 if contender.yardstick else SETTLE_S)
         send_through(case, warm_count, login, place, sink, endpoint)
         time.sleep(max(0.0, settled_at - time.monotonic()))
+        loop_s = relay.loop_s()
         spent_s, began = relay.spent_s(), time.monotonic()
         small_s = send_through(case, count, login, place, sink, endpoint)
         rate, processor_ms = count / (time.monotonic() - began), 1000 * (relay.spent_s() - spent_s) / count
+        loop_ms = None if contender.yardstick else 1000 * (relay.loop_s() - loop_s) / count
         small_p99_ms = 1000 * percentile(small_s, 0.99) if small_s else None
-        return Figures(rate, processor_ms, relay.peak_mb(), idle_mb, small_p99_ms)
+        return Figures(rate, processor_ms, loop_ms, relay.peak_mb(), idle_mb, small_p99_ms)
 
 
 def count_instructions(cases: dict[str, Case], release: str | None, place: Ground, endpoint: Endpoint) -> None:

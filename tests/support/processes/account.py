@@ -128,6 +128,13 @@ def own_s(pid: int) -> float:
     return sum(map(int, _fields(Path(f"/proc/{pid}/stat"))[11:13])) / TICKS_PER_S
 
 
+def main_thread_s(pid: int) -> float:
+    """Return the processor seconds of the first thread of a process, or 0 if it has ended."""
+    with contextlib.suppress(OSError):
+        return sum(map(int, _fields(Path(f"/proc/{pid}/task/{pid}/stat"))[11:13])) / TICKS_PER_S
+    return 0.0
+
+
 def _fields(path: Path) -> list[str]:
     """Of a process, after its name, which may hold anything: state, parent, ..."""
     return path.read_text().rpartition(")")[2].split()

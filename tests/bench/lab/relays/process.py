@@ -16,7 +16,7 @@ from typing import Self
 
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.own import environment
-from tests.support.processes.account import descendants, open_account
+from tests.support.processes.account import descendants, main_thread_s, open_account
 from tests.support.servers.certificates import issue
 
 PORT, SINK_PORT = 2525, 2600
@@ -148,6 +148,10 @@ class Relay:
     def spent_s(self) -> float:
         """Processor seconds so far."""
         return self._account.spent_s(self.pid)
+
+    def loop_s(self) -> float:
+        """Return the processor seconds of the main threads, in which a node runs its event loops."""
+        return sum(main_thread_s(pid) for pid in self.processes())
 
     def memory_mb(self) -> float:
         """Resident, of all processes; shared pages count for each."""
