@@ -108,6 +108,10 @@ class JointBounces:
         finally:
             written.set()
 
+    def will_replace(self, claim: Claim) -> bool:
+        """Return True if a delivery is a draft whose joint bounce is still being collected."""
+        return claim.entry.is_unedited and any(claim.key in failures.drafts for failures in self._open.values())
+
     @contextlib.asynccontextmanager
     async def joining(self, endings: Sequence[tuple[Claim, Settlement]]) -> AsyncIterator[list[Settlement]]:
         """Yield outcomes for the caller to store in one commit, and then join the bounces of each message's parts."""

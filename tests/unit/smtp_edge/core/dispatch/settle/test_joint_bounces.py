@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.settle import joint_bounces
 from smtp_edge.features.applications.transport import Transport
+from tests.unit.smtp_edge.control.queue_orders import order
 from tests.unit.smtp_edge.core.dispatch.expand.aliased_mail import GONE, ROOT, alias, bench_of
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, idle, message
 from tests.waiting import until
@@ -55,6 +57,19 @@ async def test_a_failure_waits_for_an_alias_that_is_already_expanded(bench: Benc
         await bench.acceptor.accept(message(UNKNOWN[0], ROOT))
         await idle(bench)
     assert list_bounces(bench) == [[UNKNOWN[0], ROOT]]
+
+
+async def test_a_flush_of_the_queue_does_not_split_a_bounce(bench, monkeypatch):
+    monkeypatch.setattr(joint_bounces, "OTHER_ROUTES", joint_bounces.GATHER)
+    bench.client.gate = asyncio.Event()
+    async with bench:
+        await bench.acceptor.accept(message(*UNKNOWN, GONE))
+        await until(lambda: bench.counters.failed == len(UNKNOWN))
+        result = await order(bench, OrderAction.RETRY)
+        bench.client.gate.set()
+        await idle(bench)
+    assert result.unfit == len(UNKNOWN)
+    assert list_bounces(bench) == [[*UNKNOWN, GONE]]
 
 
 async def test_each_message_has_its_own_bounce(bench: Bench) -> None:
