@@ -34,7 +34,7 @@ from tests.bench.lab import rule_figures, rule_scenarios, scorecard_rows
 from tests.bench.lab.figures import spread, table
 from tests.bench.lab.scorecard_changes import Loss, find_change, find_reason, parse_losses
 from tests.laws import drawing, playing, setups
-from tests.support.processes.releases import RELEASES, from_release, unpack_release
+from tests.support.processes.releases import PACKAGES, RELEASES, from_release, unpack_release
 
 SEEDS = (1, 2, 3)
 DRAWN_NUMBERS = "1-40"
@@ -59,10 +59,16 @@ def play(root: Path, rows: Sequence[str]) -> Card:
     return card
 
 
+def locate_figures(root: Path) -> Path:
+    """Return the file for the figures of an unpacked commit. Commits with the same source and rows share it."""
+    source = git(ROOT, "ls-tree", root.name, *PACKAGES).encode()
+    rows = b"".join(Path(module.__file__).read_bytes() for module in ROW_SOURCES)
+    return root.with_name(f"scorecard-{hashlib.sha256(source + rows).hexdigest()[:16]}.json")
+
+
 def play_commit(root: Path, rows: Sequence[str]) -> Card:
-    """Return the figures of an unpacked commit. They are played only once for each version of the rows."""
-    digest = hashlib.sha256(b"".join(Path(module.__file__).read_bytes() for module in ROW_SOURCES)).hexdigest()
-    kept = root / f"scorecard-{digest[:8]}.json"
+    """Return the figures of an unpacked commit, and play only the rows whose figures are not kept yet."""
+    kept = locate_figures(root)
     card = json.loads(kept.read_text()) if kept.exists() else {}
     card |= play(root, [row for row in rows if row not in card])
     kept.write_text(json.dumps(card))
