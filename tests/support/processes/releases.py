@@ -11,7 +11,18 @@ from pathlib import Path
 
 from smtp_edge.testing.process import SOURCE_ROOT
 
-RELEASES = ("7ca9517", "0c7fa85", "c872b52f", "1d3bd2c9", "3f25531a", "7d6a66ec", "46fd5f4f", "d891a72b", "d105312d")
+RELEASES = (
+    "7ca9517",
+    "0c7fa85",
+    "c872b52f",
+    "1d3bd2c9",
+    "3f25531a",
+    "7d6a66ec",
+    "46fd5f4f",
+    "d891a72b",
+    "d105312d",
+    "9fd19d6a",
+)
 """Their commits, oldest first."""
 PACKAGES = ("gossip", "proto", "router", "smtp_edge")
 
