@@ -47,6 +47,8 @@ VENV = "/usr/bin/python3 -m venv /opt/smtpmesh && ln -s /opt/smtpmesh/bin/smtpme
 PIP = "/opt/smtpmesh/bin/pip install -q"
 OLD_BY_PIP = f"cd old && {PIP} --require-hashes -r deploy/requirements.lock && {PIP} --no-deps ."
 APT = "apt-get install -y -qq --no-install-recommends"
+REMOVE_ADD_ONS = "apt-get remove -y -qq '?name(^postfix-)'"
+"""apt may replace Postfix before it removes add-ons such as postfix-ldap, whose scripts then fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ WAYS = {
     ),
     "git URL": Way(f"{VENV} && {OLD_BY_PIP}", f'{PIP} "git+file://$PWD/new"', OLD_BY_PIP),
     "Debian package": Way(
-        f"cd old && deploy/debian/build.sh && {APT} ./smtpmesh*.deb",
+        f"cd old && deploy/debian/build.sh && {REMOVE_ADD_ONS} && {APT} ./smtpmesh*.deb",
         f"cd release && {APT} ./smtpmesh*.deb",
         f"cd old && {APT} --allow-downgrades ./smtpmesh*.deb",
     ),
