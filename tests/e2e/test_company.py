@@ -284,7 +284,7 @@ def test_mx1_needs_no_smart_host_of_mx2(company):
 
 @pytest.mark.peer("dovecot")
 def test_dovecot_reads_the_settings_of_the_page(company):
-    (block,) = [block for block in BLOCKS if block.language == "dovecot"]
+    (block,) = [block for block in BLOCKS if "protocols = imap" in block.text]
     (company.folder / "dovecot.conf").write_text(company.localise(block.text))
     assert f"maildir:{company.folder}/%d/%n" in company.run("doveconf", "-n", "-c", "dovecot.conf")
 
