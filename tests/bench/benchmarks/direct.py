@@ -49,6 +49,7 @@ from tests.bench.lab.relays import callgrind, ground, own, postfix, sampling
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayError
 from tests.bench.lab.relays.ground import Ground
 from tests.bench.lab.relays.internet import CURVES, Internet, draw_usual_domains, list_new_domains
+from tests.bench.lab.relays.mail import HEADER, LINE
 from tests.bench.lab.relays.process import PORT, Relay, write_pem
 
 STEP = 1000
@@ -65,7 +66,7 @@ NOISE = 1.1
 SOAK_POINTS = 20
 NAMED_MS_MIN = 0.03
 """A package or library is named if it takes this much processor time for a message."""
-MESSAGE = (production.HEADER + production.LINE * 60).replace("\n", "\r\n").encode()
+MESSAGE = (HEADER + LINE * 60).replace("\n", "\r\n").encode()
 NODE = """\
 cluster = {{ ca = "ca.crt", certificate = "node.crt", key = "node.key" }}
 gossip = {{ listen = "127.0.0.1:{gossip}", join = {join} }}

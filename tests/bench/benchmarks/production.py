@@ -11,8 +11,8 @@ round, and each case is compared with the tuned Postfix of the same round. With 
 commit takes part too, and `--workers 1,2` runs each with these numbers of workers. Needs root, Postfix and OpenDKIM.
 With `--counts` nothing is timed: callgrind counts the instructions of one worker, to which one client sends.
 
-The body is ASCII text. With `--attachment` it is a short text in UTF-8 and a file in base64, so that the message has
-to be converted to 7 bits before it is signed.
+The body is ASCII text, unless the case has HTML. `--attachment` replaces that text with a short one in UTF-8 and a file
+in base64. Such mail and the HTML have to be converted to 7 bits before they are signed, which Postfix does not do.
 
     case       smtpmesh, always without cut-through                   Postfix
     stored     nothing else                                           nothing else
@@ -21,6 +21,11 @@ to be converted to 7 bits before it is signed.
     dkim       the `dkim` sink, with RSA of 2,048 bits                OpenDKIM
     all        all three                                              OpenDKIM
     tls        all three, and clients use STARTTLS and AUTH           OpenDKIM and STARTTLS, without AUTH
+    text       all three, with a third as many messages of 65 KiB     OpenDKIM
+    html       as `text`, but indented HTML in 8 bit                  OpenDKIM
+    line       as `html`, but in one long line                        OpenDKIM
+    raw        as `html`, but submitted by HTTP as a whole message    as `html`
+    json       as `html`, but submitted by HTTP as JSON               as `html`
     large      all three, with a tenth as many messages of 200 KiB    OpenDKIM
     huge       all three, with a fiftieth as many messages of 5 MB    OpenDKIM
     largest    all three, and each client sends one message of 25 MB  OpenDKIM
@@ -42,14 +47,13 @@ import base64
 import contextlib
 import http.server
 import os
-import random
 import shutil
 import smtplib
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -60,7 +64,7 @@ from smtp_edge.core.queue.classify import ROUTES_FILE
 from smtp_edge.core.queue.entry import DeliveryState
 from tests.bench.benchmarks import queue
 from tests.bench.lab.figures import percentile, spread, table
-from tests.bench.lab.relays import callgrind, ground, load, own, postfix
+from tests.bench.lab.relays import callgrind, ground, load, mail, own, postfix
 from tests.bench.lab.relays.contender import Contender, Place, RelayError
 from tests.bench.lab.relays.ground import Ground
 from tests.bench.lab.relays.load import KIB, LoadError, Mix, Sink
@@ -69,6 +73,7 @@ from tests.conftest import find_command
 from tests.support.processes.releases import RELEASES
 
 MILTER_PORT, ENDPOINT_PORT, DEAD_PORT = 2527, 2528, 2529
+HTTP_PORT = 2530
 USER, PASSWORD = "app", "bench"
 WARM_COUNT = 200
 SETTLE_S = 2.0
@@ -77,23 +82,6 @@ STALL_S = 60.0
 COUNTED = 200
 """The messages of 4 KiB whose instructions are counted."""
 LOOK_S, LOOKS_MAX, IDLE_SHARE = 6.0, 150, 0.1
-HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
-LINE = "A line of the invoice, with its amount and with some more words.\n"
-ATTACHMENT = """\
-MIME-Version: 1.0
-Content-Type: multipart/mixed; boundary=part
-
---part
-Content-Type: text/plain; charset=utf-8
-Content-Transfer-Encoding: 8bit
-
-The invoice over 120.00 \N{EURO SIGN} is attached.
---part
-Content-Type: application/pdf
-Content-Transfer-Encoding: base64
-
-{file}--part--
-"""
 SMALL_PAUSE_S = 0.02
 DKIM = """
 [[sink]]
@@ -110,6 +98,13 @@ EVENTS = """
 [events]
 url = "http://127.0.0.1:{endpoint}/events"
 secret_file = "{files}/events.secret"
+"""
+HTTP_LISTENER = f"""
+[[listener]]
+name = "api"
+protocol = "http"
+listen = "127.0.0.1:{HTTP_PORT}"
+allow_networks = ["127.0.0.0/8"]
 """
 DEAD_ROUTE = f"""
 [[smart_host]]
@@ -145,15 +140,20 @@ class Case:
     """The case sends this many times fewer messages than `--messages`, but at least one for each client."""
     small_mail: bool = False
     """Whether a further client sends small messages meanwhile."""
-    attachment: bool = False
+    build: Callable[[int], str] = mail.build_text
+    """Builds what the clients send."""
+    media_type: str = ""
+    """The type of the clients' HTTP requests, or empty if they use SMTP."""
     sessions: int = load.SESSIONS
 
     @property
     def rival(self) -> Case:
         """The case that Postfix runs for comparison."""
-        return replace(self, sections=(DKIM,) if DKIM in self.sections else (), endpoint=ENDPOINT_PORT, waiting=0)
+        by_smtp = HTML if self.media_type else self
+        return replace(by_smtp, sections=(DKIM,) if DKIM in self.sections else (), endpoint=ENDPOINT_PORT, waiting=0)
 
 
+HTML = Case(mix=Mix(65 * KIB), divisor=3, build=mail.build_html)
 CASES = {
     "stored": Case(()),
     "limit": Case((LIMIT,)),
@@ -161,6 +161,11 @@ CASES = {
     "dkim": Case((DKIM,)),
     "all": Case(),
     "tls": Case(mix=Mix(4 * KIB, tls=True)),
+    "text": replace(HTML, build=mail.build_text),
+    "html": HTML,
+    "line": replace(HTML, build=mail.build_long_line),
+    "raw": replace(HTML, media_type="message/rfc822"),
+    "json": replace(HTML, media_type="application/json", build=mail.build_json),
     "large": Case(mix=Mix(200 * KIB), divisor=10),
     "huge": Case(mix=Mix(5_000_000), divisor=50, small_mail=True),
     "largest": Case(mix=Mix(25_000_000), divisor=1_000_000),
@@ -224,7 +229,10 @@ def main() -> None:
     parser.add_argument("--attachment", action="store_true", help="send 8-bit text with a file instead of ASCII text")
     parser.add_argument("--counts", action="store_true", help="count instructions instead of time; needs valgrind")
     arguments = parser.parse_args()
-    cases = {name: replace(case, attachment=arguments.attachment) for name, case in arguments.cases.items()}
+    cases = dict(arguments.cases)
+    for name, case in cases.items():
+        if arguments.attachment and case.build is mail.build_text:
+            cases[name] = replace(case, build=mail.build_attachment)
     ground.enter()
     if reason := load.missing() or ("" if find_command("opendkim") else "needs opendkim (apt-get install opendkim)"):
         sys.exit(reason)
@@ -303,7 +311,7 @@ def measure(contender: Contender, case: Case, count: int, place: Ground, endpoin
     """Start a relay, warm it up, and time the messages."""
     count, warm_count = max(load.SESSIONS, count // case.divisor), max(1, WARM_COUNT // case.divisor)
     endpoint.ids.clear()
-    (place.memory / "message").write_text(build_message(case), encoding="utf-8")
+    (place.memory / "message").write_text(case.build(case.mix.size_bytes), encoding="utf-8")
     with load.sink(SINK_PORT, place.memory) as sink, Relay(contender, place.disk / "relay", tls=case.mix.tls) as relay:
         login, idle_mb = "" if contender.yardstick else f"{USER}:{PASSWORD}", relay.memory_mb()
         settled_at = time.monotonic() + (0 if contender.yardstick else SETTLE_S)
@@ -324,7 +332,7 @@ def count_instructions(cases: dict[str, Case], release: str | None, place: Groun
     for name, timed in cases.items():
         case = replace(timed, sessions=1, small_mail=False)  # with more, the sizes of batches would vary
         count = max(1, COUNTED // case.divisor)
-        (place.memory / "message").write_text(build_message(case), encoding="utf-8")
+        (place.memory / "message").write_text(case.build(case.mix.size_bytes), encoding="utf-8")
         for node in own.list_versions(partial(build_node, case, place), [1], release):
             endpoint.ids.clear()
             relay = Relay(callgrind.trace(node), place.disk / "relay", tls=case.mix.tls, start_s=callgrind.START_S)
@@ -333,22 +341,22 @@ def count_instructions(cases: dict[str, Case], release: str | None, place: Groun
                 print(f"{name}, {node.name}: {callgrind.measure(relay, send, count)}", flush=True)
 
 
-def build_message(case: Case) -> str:
-    """Return the message that the clients of a case send."""
-    if not case.attachment:
-        return HEADER + LINE * (case.mix.size_bytes // len(LINE))
-    file = base64.encodebytes(random.Random(1).randbytes(case.mix.size_bytes * 57 // 77)).decode()
-    return HEADER.removesuffix("\n") + ATTACHMENT.format(file=file)
+def submit(case: Case, count: int, login: str, message: Path) -> None:
+    """Send a file so many times, and wait for the replies. Clients use `login` only under TLS. Raises LoadError."""
+    if case.media_type:
+        load.post(HTTP_PORT, message.read_bytes(), case.media_type, count, case.sessions)
+    else:
+        load.send(PORT, case.mix, count, case.sessions, ["--login", login] if case.mix.tls else ["-F", str(message)])
 
 
 def send_through(case: Case, count: int, login: str, place: Ground, sink: Sink, endpoint: Endpoint) -> list[float]:
-    """Send messages, and wait for them and their events. Clients use `login` only under TLS. Raises LoadError.
+    """Send messages, and wait for them and their events. Raises LoadError.
 
     Return the seconds that each small message took meanwhile, if the case has any.
     """
-    before, more = sink.count(), ["--login", login] if case.mix.tls else ["-F", str(place.memory / "message")]
+    before = sink.count()
     with ThreadPoolExecutor(1) as pool:
-        sending, small_s = pool.submit(load.send, PORT, case.mix, count, case.sessions, more), []
+        sending, small_s = pool.submit(submit, case, count, login, place.memory / "message"), []
         while case.small_mail and not wait([sending], SMALL_PAUSE_S).done:
             small_s.append(time_small_message())
         sending.result()
@@ -362,7 +370,7 @@ def send_through(case: Case, count: int, login: str, place: Ground, sink: Sink, 
 
 def time_small_message() -> float:
     """Connect and send a message of 4 KiB. Return the seconds until the relay has accepted it."""
-    message, began = build_message(Case()), time.monotonic()
+    message, began = mail.build_text(4 * KIB), time.monotonic()
     with smtplib.SMTP("127.0.0.1", PORT, "client.example.org", STALL_S) as client:
         client.sendmail("sender@example.org", "reader@example.net", message)
         return time.monotonic() - began
@@ -384,6 +392,8 @@ def build_node(case: Case, place: Ground, workers: int = 1) -> Contender:
         if case.mix.tls:
             login = f'auth_users = "{place.memory}/users"\nauth_required = true\n'
             text = text.replace("[[listener]]\n", f"[[listener]]\n{login}")
+        if case.media_type:
+            text += HTTP_LISTENER
         if case.waiting:
             text = text.replace("[[route]]", f"{DEAD_ROUTE}\n[[route]]")
             shutil.copytree(place.disk / f"waiting-{case.waiting}", path.parent / "data", dirs_exist_ok=True)

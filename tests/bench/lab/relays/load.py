@@ -7,6 +7,7 @@ processor time than smtp-source, so figures with and without TLS are not to be c
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import os
 import re
@@ -15,6 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -122,6 +124,22 @@ def _send_under_tls(port: int, mix: Mix, count: int, sessions: int, more: Sequen
     if seen["accepted"] != count:
         raise LoadError(f"{seen['accepted']} of {count} were answered 250")
     return float(seen["cpu_s"])
+
+
+def post(port: int, body: bytes, media_type: str, count: int, sessions: int) -> None:
+    """Submit messages to an HTTP listener on connections that stay open. Raises LoadError."""
+
+    def post_share(first: int) -> None:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=600)) as client:
+            for _ in range(first, count, sessions):
+                client.request("POST", "/v1/messages", body, {"Content-Type": media_type})
+                response = client.getresponse()
+                text = response.read().decode()
+                if response.status != 202:
+                    raise LoadError(text)
+
+    with ThreadPoolExecutor(sessions) as pool:
+        list(pool.map(post_share, range(sessions)))
 
 
 class Sink:
