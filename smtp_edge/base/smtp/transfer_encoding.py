@@ -11,6 +11,8 @@ import re
 import string
 from collections.abc import Iterable, Iterator
 
+from smtp_edge.base.smtp.line_ends import skip_short_lines
+
 ENCODED_LINE_BYTES_MAX = 76
 SOFT_BREAK = b"=\r\n"
 
@@ -25,8 +27,9 @@ def encode_quoted_printable(pieces: Iterable[bytes]) -> Iterator[bytes]:
     for piece in filter(None, pieces):
         ended = piece.endswith(b"\r\n")
         encoded = binascii.b2a_qp(piece if ended else piece + b"\r\n", istext=True)
-        encoded = _escape_starts(b"\n" + (encoded if ended else encoded[:-2] + SOFT_BREAK))
-        yield _OVERLONG_LINE.sub(_break_line, encoded)[1:]
+        encoded = _escape_starts(b"\n" + (encoded if ended else encoded[:-2] + SOFT_BREAK))[1:]
+        short_bytes = skip_short_lines(encoded, ENCODED_LINE_BYTES_MAX)
+        yield encoded[:short_bytes] + _OVERLONG_LINE.sub(_break_line, b"\n" + encoded[short_bytes:])[1:]
 
 
 def decode_quoted_printable(pieces: Iterable[bytes]) -> Iterator[bytes]:

@@ -53,7 +53,8 @@ _PHRASE = r'[^<>:@"()]*+'
 _ADDRESS = rf"{_WORD}(?:\s*+@\s*+{_WORD})?+"
 _ENTRY = re.compile(rf"(?:{_PHRASE}:)?\s*+(?:({_ADDRESS})(?:\s*+<\1>)?|{_PHRASE}<\s*+{_ADDRESS}\s*+>)?\s*+")
 """Matches one entry of an address list (RFC 5322 section 3.4) whose quoted strings and comments are masked."""
-_JSON_TOKEN = re.compile(rb'("(?:[^"\\]++|\\.)*+")\s*+(:)?|[{}]')
+_JSON_TOKEN = re.compile(rb'("[^"]*+")\s*+(:)?|[{}]')
+"""Matches a string or a brace in a JSON text whose escaped quotes are masked."""
 
 ShortText = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 
@@ -168,9 +169,9 @@ def parse_json(file: IO[bytes], header_bytes_max: int) -> Draft:
         raise Problem(400, "`from` has no address")
     content_fields, pieces = _build_content(message)
     file.seek(0)
-    file.truncate()
     for piece in pieces:
         file.write(piece)
+    file.truncate()  # ext4 writes a file to disk when it is closed, if it was once truncated to nothing
     file.seek(0)
     return Draft(sender, recipients, [*fields, make_field("MIME-Version", "1.0"), *content_fields])
 
@@ -192,12 +193,13 @@ def _decode(text: bytes, header_bytes_max: int) -> JsonMessage:
 def _check_keys(text: bytes) -> None:
     """Raise Problem if an object of a valid JSON text has a key twice (RFC 7493 section 2.3).
 
-    msgspec keeps the last value, and Python's own parser would make another copy of the attachments.
+    msgspec keeps the last value, and Python's own parser collects all repeats before it shows the first.
     """
     objects: list[set[str]] = []
-    for token in _JSON_TOKEN.finditer(text):
+    masked = text.replace(rb"\\", b"__").replace(rb"\"", b"__")
+    for token in _JSON_TOKEN.finditer(masked):
         if token[2]:  # a string before a colon
-            key = msgspec.json.decode(token[1])
+            key = msgspec.json.decode(text[token.start(1) : token.end(1)])
             if key in objects[-1]:
                 raise Problem(400, f"the key {key[:80]!r} occurs twice")
             objects[-1].add(key)
