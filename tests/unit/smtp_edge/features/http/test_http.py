@@ -19,6 +19,8 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from hypothesis import example, given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from smtp_edge.auth.users import hash_password
@@ -231,6 +233,19 @@ async def test_an_address_in_the_url_that_is_not_utf_8_is_refused(tmp_path: Path
     async with open_http(tmp_path) as door:
         answers = [await post(door, b"From: a@b.test\n\n", RAW, f"?to=j{o}rg@b.test") for o in ("%F6", "%C3%B6")]
     assert [status for status, _ in answers] == [400, 202]
+
+
+@given(st.text('"\\{}:,é'))
+@example("\\")
+@example('"')
+def test_no_text_hides_a_repeated_key_or_fakes_one(text: str) -> None:
+    body = json.dumps({"from": "a@x", "to": ["b@x"], "subject": "", "text": text}).encode()
+    file = io.BytesIO(body)
+    parse_json(file, 1000)
+    assert b'"subject"' not in file.read()  # nothing is left of the request
+    with pytest.raises(Problem) as refused:
+        parse_json(io.BytesIO(body[:-1] + rb', "t\u006f": []}'), 1000)
+    assert refused.value.detail == "the key 'to' occurs twice"
 
 
 def test_json_may_repeat_a_key_in_other_objects_and_in_text() -> None:
