@@ -96,7 +96,7 @@ def follow_readme(folder, space, stack):
         options = {"stdin": subprocess.PIPE, "stdout": output, "stderr": output, "start_new_session": True}
         shell = subprocess.Popen(words, env=environment, **options)
     stack.callback(os.killpg, shell.pid, signal.SIGKILL)
-    shell.communicate(b"ses-user\nses-password\nsendgrid-key\n", timeout=3 * LIMIT_S)
+    shell.communicate(b"ses-user\nses-password\nsendgrid-key\n127.0.0.13\nimap-password\n", timeout=3 * LIMIT_S)
     return (folder / "output").read_text()
 
 
@@ -112,9 +112,13 @@ def test_mail_and_bounces_leave_through_ses_until_it_fails(folder):
         space = names.add("reader")
         ip("-n", space, "link", "set", "lo", "up")
         ses, sendgrid = start_providers(folder, space, stack)
-        assert "relayed to smart host ses" in follow_readme(folder, space, stack)
+        output = follow_readme(folder, space, stack)
+        for provider in (ses, sendgrid):
+            assert provider.taken.count(("app@example.org", "you@example.org")) == 1, output
         submit(space, "gone@example.net")
         wait_until(lambda: ("app@example.org", "shop@example.org") in ses.taken, LIMIT_S, "the bounce")
         ses.is_paused = True
         submit(space, "ann@example.net")
-        wait_until(lambda: sendgrid.taken == [("shop@example.org", "ann@example.net")], LIMIT_S, "the failover")
+        wait_until(lambda: ("shop@example.org", "ann@example.net") in sendgrid.taken, LIMIT_S, "the failover")
+        recipients = [to for _, to in sendgrid.taken if to not in ("canary@example.org", "ops@example.org")]
+        assert recipients == ["you@example.org", "ann@example.net"]

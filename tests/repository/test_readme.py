@@ -18,11 +18,12 @@ import pytest
 
 from smtp_edge.testing.ports import find_port
 from tests.repository.pages import ROOT, list_blocks
+from tests.support.processes.releases import PACKAGES
 from tests.support.processes.scene import wait_until
 
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
-FIRST, _INIT, _RUN, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
+FIRST, _INIT, _RUN, DIAGRAM, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
 """The blocks of the README. A further one needs a name here, and a test. tests/e2e/test_two_providers.py runs two."""
 PORTS = ("2525", "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
@@ -80,6 +81,10 @@ def describe_table(text: str) -> list[list[str]]:
 
 def test_the_readme_names_the_two_commands_first() -> None:
     assert [command.split()[2] for command in list_commands(FIRST)] == ["demo", "test"]
+
+
+def test_the_diagram_names_folders_that_exist() -> None:
+    assert {name for name in re.findall(r"(\w+)/", DIAGRAM) if (ROOT / name).is_dir()} == set(PACKAGES)
 
 
 @pytest.mark.slow
