@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -93,6 +93,7 @@ class Reloader:
     """Reloads the configuration of one node.
 
     `publish` shows a line in `smtpmesh monitor`. `derive` turns the file's settings into those of this worker.
+    `list_watched` yields further values that a reload reads again, whose files are reported by their paths.
     """
 
     def __init__(
@@ -103,12 +104,14 @@ class Reloader:
         clock: Callable[[], datetime] = lambda: datetime.now(UTC),
         *,
         derive: Callable[[Settings], Settings] = lambda settings: settings,
+        list_watched: Callable[[], Iterable[Watched[Any]]] = tuple,
     ) -> None:
         self._path = path
         self._node = node
         self._publish = publish
         self._clock = clock
         self._derive = derive
+        self._list_watched = list_watched
         self.active = ActiveConfiguration(clock())
         self._last_read: Settings | None = None
         self._one = asyncio.Lock()
@@ -128,7 +131,9 @@ class Reloader:
 
     async def start(self) -> None:
         """Record digests of the configured files and of the sinks' code, so that a reload notices changes."""
-        self._contents = await asyncio.to_thread(_digest_all, find_files(self._node.settings))
+        self._contents = await asyncio.to_thread(
+            _digest_all, {**find_files(self._node.settings), **self._find_other_files()}
+        )
         await asyncio.to_thread(self._sink_sources.find_changed, self._node.settings.sink)
         self._ready.set()
 
@@ -192,6 +197,7 @@ class Reloader:
             )
         self._last_read = wanted
         difference = compare(before, wanted)
+        contents = {**contents, **await asyncio.to_thread(_digest_all, self._find_other_files())}
         known = self._contents
         changed = [f"{name} {CONTENT}" for name, digest in contents.items() if known.get(name, digest) != digest]
         new_code = await asyncio.to_thread(self._sink_sources.find_changed, wanted.sink)
@@ -202,8 +208,14 @@ class Reloader:
             sessions = await self._node.reconfigure(hold_back(before, wanted))
         except ReloadError as error:
             return ReloadReport(mistakes=(tidy_error_text(f"{wanted.sources}: {error}"),))
-        self._contents = contents
+        added = {name: path for name, path in self._find_other_files().items() if name not in contents}
+        self._contents = {**contents, **await asyncio.to_thread(_digest_all, added)}
         return ReloadReport(report.applied, report.restart, report.warnings, sessions=sessions)
+
+    def _find_other_files(self) -> dict[str, Path]:
+        """Return the files in use that have no setting of their own, such as tables and the keys of sinks."""
+        named = set(find_files(self._node.settings).values())
+        return {str(path): path for watched in self._list_watched() for path in watched.paths if path not in named}
 
     def _record_result(self, report: ReloadReport, by: str) -> None:
         """Remember the result of a reload for `smtpmesh status`, log it, and show it in `smtpmesh monitor`."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.setup.new_node.node_plan import NodePlan
@@ -280,3 +281,13 @@ async def test_a_smart_host_may_deliver_to_a_sink_that_stays_the_same(scene: Sce
     scene.write('sink = "mailbox"', 'sink = "nonesuch"')
     (mistake,) = (await scene.reloader.reload("sue")).mistakes
     assert "nonesuch" in mistake
+
+
+async def test_a_new_key_or_table_is_reported_once_by_its_path(scene: Scene, tmp_path: Path) -> None:
+    key = tmp_path / "dkim.key"
+    key.write_text("old")
+    reloader = Reloader(scene.path, scene.node, scene.told.append, list_watched=lambda: [Watched(key.read_text, key)])
+    await reloader.start()
+    key.write_text("new")
+    assert (await reloader.reload("sue")).applied == (f"{key} (content)",)
+    assert (await reloader.reload("sue")).applied == ()
