@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from gossip.linkstate import LinkStatus, Snapshot
 from router.choice.tier import Tier
-from router.decision import Hop
+from router.decision import Hop, HopState
 from router.explain.conditions import Condition
 from router.health.faults import FaultKind
+from router.health.witnesses import is_witness
 from router.planning.topology import Arc
 from router.reading import About
 
@@ -38,11 +40,22 @@ class ClosedExits(NamedTuple):
         return arc.hop not in (self.here if arc.origin == self.node_id else self.everywhere)
 
 
-def find_closed(node_id: str, conditions: Mapping[Hop, Condition], hanging: Mapping[Hop, str]) -> ClosedExits:
+def find_closed(
+    node_id: str, conditions: Mapping[Hop, Condition], hanging: Mapping[Hop, str], snapshot: Snapshot
+) -> ClosedExits:
     """Sort the exits of a class by their conditions. Those in `hanging` hang at all nodes."""
     closed = {hop: item for hop, item in conditions.items() if item.fault and item.fault.kind in STILL_TRIED}
     everywhere = (hop for hop, condition in closed.items() if hop in hanging or _is_of_all_nodes(condition))
-    return ClosedExits(node_id, frozenset(closed), frozenset(everywhere))
+    hung = (hop for hop, condition in closed.items() if condition.state is HopState.HANGING and not condition.is_own)
+    confirmed = (hop for hop in hung if _fails_at_all_others(hop, node_id, snapshot))
+    return ClosedExits(node_id, frozenset(closed), frozenset((*everywhere, *confirmed)))
+
+
+def _fails_at_all_others(hop: Hop, node_id: str, snapshot: Snapshot) -> bool:
+    """Return True if other nodes use a host, and each reports that it is down or hangs."""
+    others = (node for node in snapshot.nodes if node.node_id != node_id and is_witness(node, snapshot))
+    links = [link for node in others for link in node.links if link.hop == hop.id]
+    return bool(links) and all(link.status is LinkStatus.DOWN or link.hang is not None for link in links)
 
 
 def _is_of_all_nodes(condition: Condition) -> bool:

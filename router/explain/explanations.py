@@ -110,7 +110,7 @@ class Explanations:
         view = self.views.get(class_id, now)
         links = filter(None, (self.adjacency.get(Hop.parse(hop_id)) for hop_id in view.destination.exits))
         conditions = {link.hop: self.conditions.judge(link, now, class_id) for link in links}
-        return find_closed(self.node_id, conditions, view.hanging)
+        return find_closed(self.node_id, conditions, view.hanging, self.views.snapshot)
 
     def _gather(
         self, case: Case, selected: Selected | None, tiers: Sequence[TierRow], closed: ClosedExits
@@ -250,7 +250,7 @@ class Explanations:
         that it has, with the messages a second by node id. The results are means over `period_s`, in which quotas may
         run out. Classes of single domains are left out.
         """
-        serving = self._list_names().keys() - self._list_draining()
+        serving = self._list_names().keys() - self._list_draining() - set(self.views.snapshot.away)
         loaded_nodes = sorted(at or serving)
         successors = set(at) - hypothesis.relays_down or serving
         drained = {self.node_id} if self.views.draining else set()
@@ -288,7 +288,10 @@ class Explanations:
         """Return a function, for any thread, that lists the links which carry the mail of a class now."""
         list_arcs = self.views.select_links(class_id, now).freeze_arcs()
         closed = self.find_closed(class_id, now)
-        return lambda: list(filter(closed.allows, list_arcs()))
+        # A peer that gossip has lost may still take mail from this node.
+        working = {link.hop.name for link in self.views.get_network(now).links.values() if link.in_service}
+        dead = {node_id for node_id in self.views.snapshot.away if node_id not in working}
+        return lambda: [arc for arc in list_arcs() if closed.allows(arc) and arc.origin not in dead]
 
     def _list_accounts(
         self, now: float, period_s: float, serving: Collection[str], *, dead: Collection[str]

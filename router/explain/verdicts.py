@@ -50,7 +50,7 @@ def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement
     `allowed` is the number of further messages that flow control lets the link take.
     """
     if link is decided.chosen:
-        return Judgement(CandidateVerdict.CHOSEN, str(decided.rule))
+        return Judgement(CandidateVerdict.CHOSEN, _explain_chosen(decided, link))
     return (
         _judge_by_pin(decided, link)
         or _judge_by_route(decided.case, link)
@@ -59,6 +59,13 @@ def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement
         or _judge_by_load(decided, link, allowed)
         or Judgement(CandidateVerdict.OUTRANKED, _explain_outranked(decided, link))
     )
+
+
+def _explain_chosen(decided: DecidedCase, link: MeasuredLink) -> str:
+    are_all_closed = decided.closed and not decided.tiers_in_use
+    if are_all_closed and not link.is_exit and decided.pin is None:
+        return "it can test a host that takes no mail now"
+    return str(decided.rule)
 
 
 def leads_to(link: MeasuredLink, tier: Tier) -> bool:

@@ -42,6 +42,7 @@ RULES = {
     "it stays with the exit that refused it": "it stays with the smart host that refused it",
     "hold: no room": "the nodes on its paths have as much mail as they can soon pass on",
     "hold: no path": "no next hop can take it now",
+    "hold: the quota of its hosts is used up": "no host that works has any quota left",
     "hold: no slot": "all its next hops are busy",
     "hold: backing off": "its next hops have just failed, and are tried again after a pause",
     "hold: no gain": "no other node would deliver it sooner",
@@ -63,6 +64,11 @@ FAILURES = {
 }
 """Words for the kinds of failed attempts whose names do not explain themselves."""
 TIER_STATES = {"first": "is in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
+CLOSED_STATES = frozenset({"down", "refusing", "hanging", "draining", "set-aside", "out-of-quota"})
+"""The states of a next hop that takes no mail."""
+NO_NEWS = "no-news"
+"""The state of the links of an unreachable node, whose last report says nothing about the present."""
+NO_HOST = "no host takes mail now"
 _RULE = re.compile(rf"(?:^|(?<=^no next hop has accepted it: ))(?:(?:{'|'.join(RULES)})(?=$|[,;]| \()|hold: )")
 _HOP_ID = re.compile(r"(?<![\w.-])(?:host|peer):\w+")
 _REPLY = re.compile(r"(?:^|(?<=: ))[245]\d\d[ -].*", re.DOTALL)
@@ -175,6 +181,26 @@ def find_share(hop: pb.NextHop) -> float:
     if not hop.HasField("plan_share"):
         return hop.share
     return hop.plan_share if hop.hop.startswith(PEER_PREFIX) else hop.plan_share * hop.share
+
+
+def is_on_trial(hop: pb.NextHop) -> bool:
+    """Return True if a next hop takes no mail, and is chosen only to find out whether it has recovered."""
+    return hop.verdict == "chosen" and hop.state in CLOSED_STATES
+
+
+def is_stopped(route: pb.RouteEntry) -> bool:
+    """Return True if no host of a class takes mail, although the router may still choose a hop as a test."""
+    hosts = (hop for hop in route.next_hops if not hop.hop.startswith(PEER_PREFIX))
+    has_fallback = any(hop.verdict == "chosen" and not is_on_trial(hop) for hop in hosts)
+    return {tier.state for tier in route.tiers} == {"out"} and not has_fallback
+
+
+def describe_choice(route: pb.RouteEntry) -> str:
+    """Say why the router has chosen a next hop, or none."""
+    is_test = any(hop.verdict == "chosen" for hop in route.next_hops) and not route.pinned_to
+    if is_test and is_stopped(route):
+        return f"{NO_HOST}, so this is only a test"
+    return reword_routing(route.rule)
 
 
 def describe_backlog(route: pb.RouteEntry) -> str:

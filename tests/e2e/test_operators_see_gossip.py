@@ -119,7 +119,7 @@ def test_a_killed_relay_is_seen_in_nodes_monitor_stats_and_metrics(cluster: Clus
         assert {"in_sync", "lag_s", "round_trip_s"}.isdisjoint(gone)
         row = next(line for line in ask(relay, "nodes").splitlines() if line.startswith("relay-c "))
         assert "unreachable" in row
-        assert row.endswith("relay-a, relay-b")
+        assert row.endswith("nobody")
         wait_until(lambda: everything.shows("session-down", "relay-c"), WAIT_S, "the lost session")
         wait_until(lambda: everything.shows("node-unreachable", "relay-c"), WAIT_S, "the lost relay")
         wait_until(lambda: some.shows(gone["node_id"]), WAIT_S, "the lost relay as JSON")

@@ -29,6 +29,7 @@ async def get_status(node: Node, request: pb.GetStatusRequest) -> pb.GetStatusRe
         bounds = replace(Bounds(oldest_warning_s=None), **requested)
     findings = node.findings.current(bounds)
     certificate = node.identity.certificate_pem  # a simulated node has none
+    addresses = [*{**node.addresses, **node.inbound.bound}.items(), *node.inbound.bound_on_loopback.items()]
     return pb.GetStatusResponse(
         node_id=node.identity.node_id,
         name=node.settings.node.name,
@@ -36,7 +37,9 @@ async def get_status(node: Node, request: pb.GetStatusRequest) -> pb.GetStatusRe
         version=__version__,
         uptime_s=node.context.now() - node.started_at,
         database_root=node.gossip.snapshot().root,
-        listeners=[f"{name} {address}" for name, address in {**node.addresses, **node.inbound.bound}.items()],
+        listeners=[f"{name} {address}" for name, address in addresses],
+        queue=convert.convert_summary(node.store.totals(), node.context.clock()) if node.store.is_counted else None,
+        hosts=convert.convert_conditions(node.engine.measured_links(), node.engine.conditions, node.context.now()),
         accepted=counters.accepted,
         relayed=counters.relayed,
         duplicates_dropped=counters.duplicates_dropped,

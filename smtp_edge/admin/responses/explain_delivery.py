@@ -13,12 +13,13 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import NamedTuple
 
+from router.addresses import canonical_address
 from router.decision import CandidateVerdict, HopKind, HopState
 from router.explain.reports import Candidate, Decision, RouteRow
 from router.hop_ids import name_hop
 from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
-from smtp_edge.admin.wording import describe_backlog, describe_overflow
+from smtp_edge.admin.wording import describe_backlog, describe_overflow, is_stopped
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
@@ -37,6 +38,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PARTLY_BOUNCED = "partly bounced"
 """What is shown in place of the state `relayed` if some recipients of a delivery have bounced."""
+FINISHED = "nothing: this node has finished with it"
 ATTEMPTS = (HistoryEvent.ATTEMPT, HistoryEvent.RELAYED)
 ORDERS = (HistoryEvent.HELD, HistoryEvent.RELEASED)
 NEEDS = {
@@ -58,6 +60,22 @@ NEEDS = {
     CandidateVerdict.NOT_DUE: "the time of the next attempt",
 }
 """For each verdict of the router on a next hop, a text that says what must change before the hop gets the message."""
+NEEDS_BY_STATE = {
+    HopState.DOWN: NEEDS[CandidateVerdict.EDGE_DOWN],
+    HopState.REFUSING: NEEDS[CandidateVerdict.REFUSING],
+    HopState.HANGING: "to answer in time again",
+    HopState.OUT_OF_QUOTA: "time for its quota to renew, or higher `limits`",
+}
+"""What a hop with a fault needs, whether or not it is being tested at this moment."""
+OF_MOMENT = (
+    CandidateVerdict.CHOSEN,
+    CandidateVerdict.OUTRANKED,
+    CandidateVerdict.NO_SLOT,
+    CandidateVerdict.NO_ROOM,
+    CandidateVerdict.EDGE_DOWN,
+    CandidateVerdict.BACKING_OFF,
+)
+"""The verdicts that a hop with a fault gets by turns, between its tests and during them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,18 +135,23 @@ def sample_deliveries(history: MessageHistory, count_max: int) -> MessageHistory
 def divide_history(history: MessageHistory) -> Iterator[tuple[QueuedDelivery, MessageHistory]]:
     """Yield each delivery with the lines of history that can explain it, which are few even for a large list.
 
-    These are the lines that name the delivery, the last line about its last hop, and the last line of each event.
+    These are the lines that name the delivery, the last line about its last hop, the last line of each event, and the
+    first and last acceptance with the delivery's reply.
     """
     by_copy = defaultdict[int, list[int]](list)
     last_by_hop: dict[str, int] = {}
     last_by_event: dict[tuple[str, bool], int] = {}
+    acceptances = defaultdict[tuple[str, str], list[int]](list)
     for number, note in enumerate(history.notes):
+        if note.event == HistoryEvent.RELAYED:
+            acceptances[note.hop, note.reply].append(number)
         last_by_hop[note.hop] = number
         last_by_event[note.event, bool(note.detail and not note.cause)] = number
         if line := RecipientsLine.read(note.detail):
             by_copy[line.copy].append(number)
     for delivery in history.deliveries:
-        numbers = {*last_by_event.values(), *by_copy.get(delivery.copy, ())}
+        own = acceptances[delivery.last_hop, delivery.wait.reply]
+        numbers = {*last_by_event.values(), *by_copy.get(delivery.copy, ()), *own[:1], *own[-1:]}
         if delivery.last_hop in last_by_hop:
             numbers.add(last_by_hop[delivery.last_hop])
         yield delivery, replace(history, notes=tuple(history.notes[number] for number in sorted(numbers)))
@@ -157,7 +180,8 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.site = context.decision.site
         reason.route.CopyFrom(convert.convert_row(row))
         reason.routed_by.extend(context.routers)
-        reason.needs.extend(_list_needs(context.decision, context))
+        reason.needs.extend(_list_needs(context.decision, context, is_stopped=_is_stopped(reason.route, context)))
+        reason.needs.extend(_list_needs_elsewhere(context.decision, context))
         if context.has_named_hops:
             reason.next += "; it may use only the hops that a transport table, a sink or `queue move` has named"
         is_in_backlog = delivery.state is DeliveryState.QUEUED or (
@@ -196,6 +220,29 @@ def _describe_fates(history: MessageHistory, delivery: QueuedDelivery) -> list[s
     return fates
 
 
+def explain_early_part(history: MessageHistory, address: str) -> pb.DeliveryReason | None:
+    """Explain a recipient that a hop has accepted before the rest of its delivery. Return None for any other."""
+    wanted = canonical_address(address.strip("<> "))
+    for note in history.notes if wanted else ():
+        if taken := [name for name in note.taken if canonical_address(name) == wanted]:
+            shown = pb.QueuedDelivery(
+                queue_id=history.entry.queue_id,
+                state=DeliveryState.RELAYED.value,
+                sender=history.entry.envelope.sender,
+                recipients=taken,
+                recipient_count=len(taken),
+                last_hop=note.hop,
+                last_reply=note.reply,
+            )
+            answer = f"relayed to {_name_last_hop(note.hop)} at {convert.convert_time(note.at)}: {note.reply}"
+            return pb.DeliveryReason(delivery=shown, answer=answer, next=FINISHED)
+    return None
+
+
+def _name_last_hop(hop_id: str) -> str:
+    return re.sub(f"^{HopKind.SMART_HOST.value}:", "smart host ", hop_id)
+
+
 def explain_damage(item: Damaged) -> pb.DeliveryReason:
     """Explain to an operator that a delivery's stored data is damaged, and how to fix that."""
     fix = f"`smtpmesh queue retry {item.queue_id}`, or delete it with `smtpmesh queue remove {item.queue_id}`"
@@ -208,16 +255,26 @@ def explain_damage(item: Damaged) -> pb.DeliveryReason:
     )
 
 
-def _list_needs(decision: Decision, context: DeliveryContext) -> Iterator[pb.HopNeed]:
-    """Yield the needs of the next hops that a delivery may use, and of its faulty hosts at other nodes."""
+def _is_stopped(route: pb.RouteEntry, context: DeliveryContext) -> bool:
+    return is_stopped(route) and not route.pinned_to and all(context.hosts.values())
+
+
+def _list_needs(decision: Decision, context: DeliveryContext, *, is_stopped: bool) -> Iterator[pb.HopNeed]:
+    """Yield the needs of the next hops that a delivery may use. With `is_stopped`, none of its hosts works."""
     for candidate in decision.candidates:
         hop = candidate.hop
         may_relay = hop.kind is HopKind.PEER and not context.has_named_hops
         is_chosen = candidate.verdict is CandidateVerdict.CHOSEN
         if context.position is not None and context.position.hop == hop.id:
             yield pb.HopNeed(hop=hop.id, label=candidate.label, need="to answer: the message is being sent there")
+        elif may_relay and candidate.usable and is_stopped:
+            yield pb.HopNeed(hop=hop.id, label=candidate.label, need="a host of the route that takes mail")
         elif may_relay or is_chosen or hop.id in context.hosts:
             yield describe_need(candidate)
+
+
+def _list_needs_elsewhere(decision: Decision, context: DeliveryContext) -> Iterator[pb.HopNeed]:
+    """Yield the needs of a delivery's faulty hosts at other nodes."""
     own = {candidate.hop.id for candidate in decision.candidates}
     for hop_id, fault in context.hosts.items():
         if fault and hop_id not in own:
@@ -230,10 +287,11 @@ def describe_need(candidate: Candidate) -> pb.HopNeed:
     The text is empty for the hop that would get the message now.
     """
     verdict = candidate.verdict
-    if verdict in (CandidateVerdict.CHOSEN, CandidateVerdict.OUTRANKED) and candidate.state is HopState.REFUSING:
-        verdict = CandidateVerdict.REFUSING  # the exit is due to be tested
     need = NEEDS[verdict]
-    if need and candidate.reason and verdict is not CandidateVerdict.NO_GAIN:  # that reason says the same
+    if verdict in OF_MOMENT:
+        need = NEEDS_BY_STATE.get(candidate.state, need)
+    repeats_need = verdict in (CandidateVerdict.NO_GAIN, CandidateVerdict.NO_PATH)
+    if need and candidate.reason and not repeats_need:
         need = f"{need}: {candidate.reason}"
     return pb.HopNeed(hop=candidate.hop.id, label=candidate.label, need=need)
 
@@ -257,7 +315,7 @@ def _explain(history: MessageHistory, delivery: QueuedDelivery, context: Deliver
         case DeliveryState.CLAIMED:
             return _explain_claim(context)
         case DeliveryState.RELAYED | DeliveryState.FAILED | DeliveryState.EXPIRED:
-            return _Explanation(_explain_end(history, delivery), "nothing: this node has finished with it")
+            return _Explanation(_explain_end(history, delivery), FINISHED)
 
 
 def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> _Explanation:
@@ -343,7 +401,10 @@ def _explain_claim(context: DeliveryContext) -> _Explanation:
         return _Explanation("an attempt is beginning or ending at this moment", "ask again")
     match position.stage:
         case "attempted":
-            return _Explanation(f"{position.reason}, for {position.for_s:.1f} s", "its reply decides")
+            return _Explanation(
+                f"{position.reason}, for {position.for_s:.1f} s",
+                "its reply decides; without one, the message stays queued and is retried",
+            )
         case "resting":
             return _Explanation(position.reason, "it is routed again in a moment")
         case _:
@@ -355,9 +416,9 @@ def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
     if convert.name_departure(delivery):
         return f"it was {delivery.wait.summary}; `smtpmesh find --id {delivery.queue_id}` shows what became of it"
     note = _find_last_note(history.notes, delivery)
-    hop = re.sub(f"^{HopKind.SMART_HOST.value}:", "smart host ", delivery.last_hop)
+    hop = _name_last_hop(delivery.last_hop)
     where = f" to {hop}" if hop and delivery.state is DeliveryState.RELAYED else ""
-    when = f" at {convert.convert_time(note.at)}" if note is not None else ""
+    when = _describe_end_time(history, delivery)
     last_reply = delivery.wait.describe() or "no reply"
     if note is not None and note.reply:  # the history may say what the reply is about
         last_reply, reading = split_reading(last_reply)
@@ -365,7 +426,26 @@ def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
     return f"{delivery.state.value}{where}{when}: {last_reply}"
 
 
+def _describe_end_time(history: MessageHistory, delivery: QueuedDelivery) -> str:
+    """Say when a delivery ended. If a hop gave several parts of a message the same reply, only a span is known."""
+    last = _find_last_note(history.notes, delivery)
+    if last is None:
+        return ""
+    first = next(iter(_list_acceptances(history.notes, delivery)), last)
+    if first.at == last.at or len(history.entry.envelope.recipients) == len(delivery.recipients):
+        return f" at {convert.convert_time(last.at)}"
+    return f" between {convert.convert_time(first.at)} and {convert.convert_time(last.at)}"
+
+
+def _list_acceptances(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) -> list[HistoryNote]:
+    """Return the lines that may have relayed a delivery. They do not name it, so its hop and reply must tell."""
+    ending = HistoryEvent.RELAYED, delivery.last_hop, delivery.wait.reply
+    return [note for note in notes if (note.event, note.hop, note.reply) == ending]
+
+
 def _find_last_note(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) -> HistoryNote | None:
-    """Return the last note about the delivery's last hop, or the last of all notes if it has had no hop."""
+    """Return a delivery's acceptance, or else the last note about its last hop, or of all if it has had no hop."""
+    if acceptances := _list_acceptances(notes, delivery):
+        return acceptances[-1]
     matching = [note for note in notes if not delivery.last_hop or note.hop == delivery.last_hop]
     return matching[-1] if matching else None

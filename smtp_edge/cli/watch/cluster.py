@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,8 @@ ROOT_SHOWN = 8
 """How many digits of the hash of a node's gossip database are printed. That is enough to see that two hashes differ."""
 NAMES_SHOWN = 3
 """The most names in one cell of the list of nodes."""
+GONE_STATES = ("unreachable", "left")
+"""The `sources` of a node in these states are the nodes that have lost their sessions with it."""
 KIND_WIDTH = 18
 """The width of the column in which `smtpmesh monitor` prints an event's kind. The longest kind fits."""
 NAME_WIDTH = 12
@@ -102,7 +104,8 @@ def show_nodes(answer: pb.ListNodesResponse, *, wide: bool = False) -> str:
     `wide` adds columns for ids, zones, tags and addresses.
     """
     more_head = ("id", "zone", "tags", "gossip", "mesh") if wide else ()
-    rows = [_build_node_row(node, answer.database_root, wide=wide) for node in answer.nodes]
+    gone = {node.node_id for node in answer.nodes if node.state in GONE_STATES}
+    rows = [[*_build_node_row(node, answer.database_root, wide=wide), _seen_by(node, gone)] for node in answer.nodes]
     head = (
         "name", "state", "since", *more_head, "version", "database",
         "in sync", "lag", "rtt", "heard", "waiting", "seen by",
@@ -129,8 +132,14 @@ def _build_node_row(node: pb.Node, own_root: str, *, wide: bool) -> list[object]
         _round_trip(node.round_trip_s if node.HasField("round_trip_s") else None),
         "-" if node.self else duration(node.age_s),
         sum(item.count for item in omit_events(node.waiting or node.backlogs)),
-        _names(node.sources),
     ]
+
+
+def _seen_by(node: pb.Node, gone: Collection[str]) -> str:
+    """Name the nodes that have a session with a node. The last reports of those that are `gone` do not count."""
+    if node.node_id in gone:
+        return "nobody"
+    return _names([source for source in node.sources if source.node_id not in gone])
 
 
 def show_gossip_stats(answer: pb.GetGossipStatsResponse) -> str:
@@ -201,6 +210,7 @@ def _note(node: pb.Node) -> str:
     """Return a remark on anything unusual about a node, for the list of nodes, or an empty string if there is none."""
     conditions = {
         "two machines use its key": bool(node.duplicate_reporters),
+        f"lost by {_names(node.sources)}": node.state == "unreachable" and bool(node.sources),
         "draining": node.draining,
         "overloaded": node.overloaded,
         "no transit": node.no_transit,

@@ -29,7 +29,7 @@ JOIN_S = 10.0
 )
 @CALL_MANY
 def status(wait: bool, timeout: float, caller: Caller) -> None:
-    """Show a node's identity, listeners and free capacity."""
+    """Show a node's queue, hosts, listeners and problems."""
     if wait:
         wait_ready(caller, timeout)
     caller.show_all(lambda client: client.GetStatus(pb.GetStatusRequest()), show_status, headings=False)

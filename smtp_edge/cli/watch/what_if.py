@@ -10,7 +10,7 @@ import click
 from router.class_ids import name_route, split_class_id
 from router.hop_ids import name_hop
 from smtp_edge.admin import messages as pb
-from smtp_edge.admin.wording import list_unproven, name_node
+from smtp_edge.admin.wording import NO_HOST, list_unproven, name_node
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.cli.shared.tables import printable, table
 
@@ -57,14 +57,22 @@ def show_what_if(answer: pb.WhatIfResponse, *, is_load_given: bool = True) -> st
     parts = [f"messages per second, as {answer.node_name} sees the cluster (database {answer.database_root[:8]})"]
     usual = [item for item in answer.classes if not _is_idle_size(item, answer)]
     for item in usual or answer.classes:
-        is_load_known = is_load_given or answer.current_load or not _has_guess(item.now)
-        lines = _show_rates(item, answer.period_s) if is_load_known else _show_shares(item)
+        lines = _show_flow(item, answer.period_s, has_load=is_load_given or answer.current_load)
         lines += [f"now: {printable(fault)}" for fault in item.faults]
         if item.then.stranded:
             lines.append(f"no smart host left: mail of {', '.join(map(name_node, item.then.stranded))} waits")
         parts.append("\n".join(lines))
     load = "The offered load is what clients submit now.\n" if answer.current_load else ""
     return "\n\n".join([*parts, load + ASSUMED])
+
+
+def _show_flow(item: pb.ClassForecast, period_s: float, *, has_load: bool) -> list[str]:
+    """Format the forecast of one class. Without `has_load`, it is for as much mail as can be delivered now."""
+    if has_load:
+        return _show_rates(item, period_s)
+    if item.faults and not item.now.delivered_mps:
+        return [f"route {name_route(item.class_id)}: {NO_HOST}, so all its mail waits"]
+    return _show_shares(item) if _has_guess(item.now) else _show_rates(item, period_s)
 
 
 def _is_idle_size(item: pb.ClassForecast, answer: pb.WhatIfResponse) -> bool:

@@ -260,6 +260,11 @@ class Inbound:
         return {listener.settings.name: listener.bound for listener in self.listeners}
 
     @property
+    def bound_on_loopback(self) -> Mapping[str, str]:
+        """The second host:port of each listener that has one, by name."""
+        return {item.settings.name: item.bound_on_loopback for item in self.listeners if item.bound_on_loopback}
+
+    @property
     def session_count(self) -> int:
         """Number of open client sessions."""
         return sum(listener.session_count for listener in (*self.listeners, *self._closing))

@@ -194,6 +194,8 @@ class GetStatusResponse(_message.Message):
     SMART_HOSTS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_NOT_AFTER_FIELD_NUMBER: _builtins.int
     CANARIES_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
     cluster_id: _builtins.str
@@ -245,6 +247,14 @@ class GetStatusResponse(_message.Message):
     def canaries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LastCanary]:
         """of the smart hosts that have delivered one"""
 
+    @_builtins.property
+    def queue(self) -> Global___GetQueueResponse:
+        """only the totals; absent until they are counted, and before release 0.9.0"""
+
+    @_builtins.property
+    def hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostCondition]:
+        """of this node's smart hosts; none before release 0.9.0"""
+
     def __init__(
         self,
         *,
@@ -270,10 +280,12 @@ class GetStatusResponse(_message.Message):
         smart_hosts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         certificate_not_after: _builtins.str = ...,
         canaries: _abc.Iterable[Global___LastCanary] | None = ...,
+        queue: Global___GetQueueResponse | None = ...,
+        hosts: _abc.Iterable[Global___HostCondition] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "copies", b"copies", "orders", b"orders", "room", b"room"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "copies", b"copies", "orders", b"orders", "queue", b"queue", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "attempts", b"attempts", "canaries", b"canaries", "certificate_not_after", b"certificate_not_after", "cluster_id", b"cluster_id", "configuration", b"configuration", "copies", b"copies", "database_root", b"database_root", "duplicates_dropped", b"duplicates_dropped", "ending", b"ending", "findings", b"findings", "has_findings", b"has_findings", "listeners", b"listeners", "name", b"name", "node_id", b"node_id", "orders", b"orders", "problems", b"problems", "relayed", b"relayed", "room", b"room", "smart_hosts", b"smart_hosts", "uptime_s", b"uptime_s", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "attempts", b"attempts", "canaries", b"canaries", "certificate_not_after", b"certificate_not_after", "cluster_id", b"cluster_id", "configuration", b"configuration", "copies", b"copies", "database_root", b"database_root", "duplicates_dropped", b"duplicates_dropped", "ending", b"ending", "findings", b"findings", "has_findings", b"has_findings", "hosts", b"hosts", "listeners", b"listeners", "name", b"name", "node_id", b"node_id", "orders", b"orders", "problems", b"problems", "queue", b"queue", "relayed", b"relayed", "room", b"room", "smart_hosts", b"smart_hosts", "uptime_s", b"uptime_s", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1830,6 +1842,7 @@ class Link(_message.Message):
     LENGTH_FIELD_NUMBER: _builtins.int
     CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
     origin: _builtins.str
     origin_name: _builtins.str
     hop: _builtins.str
@@ -1857,6 +1870,10 @@ class Link(_message.Message):
     """as in NextHop"""
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
+    condition: _builtins.str
+    """The state as in HostCondition, as far as the node that answers knows it, or no-news if the origin is unreachable.
+    Empty before release 0.9.0.
+    """
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1885,10 +1902,11 @@ class Link(_message.Message):
         length: _builtins.float = ...,
         capacity_proven: _builtins.bool = ...,
         site: _builtins.str = ...,
+        condition: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5537,7 +5555,7 @@ class ReloadResponse(_message.Message):
     dry_run: _builtins.bool
     @_builtins.property
     def applied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """"NAME (content)": the file that it names has changed"""
+        """"NAME (content)": the file with this setting or path has changed"""
 
     @_builtins.property
     def needs_restart(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

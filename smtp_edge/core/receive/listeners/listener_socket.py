@@ -201,6 +201,11 @@ class ListenerSocket:
                 log.warning("listener.no_loopback", listener=self.settings.name, reason=str(error))
             self._watch_sockets()
 
+    @property
+    def bound_on_loopback(self) -> str:
+        """The host:port of the socket on 127.0.0.1, or an empty string if that is not open."""
+        return "" if self._loopback is None else f"{LOOPBACK}:{Endpoint.parse(self.bound).port}"
+
     def close_loopback(self) -> None:
         """Give up the address on 127.0.0.1 until `update_loopback` is called."""
         self._close_socket(self._loopback)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from router.decision import CandidateVerdict, RouteQuery
+from dataclasses import replace
+
+from router.decision import CandidateVerdict, HopState, RouteQuery
 from smtp_edge.admin.responses.explain_delivery import NEEDS, describe_need
 from tests.support.simulation.example_meshes import CLASS, build_engine, refuse
 
@@ -20,3 +22,9 @@ def test_a_held_host_needs_to_take_mail_again_also_while_it_is_due_to_be_tested(
         (candidate,) = engine.decide(RouteQuery(CLASS), 1.0).candidates
         assert (candidate.verdict, describe_need(candidate).need) == (verdict, need)
         engine.on_timer(1.0)
+
+
+def test_a_dead_host_needs_to_answer_also_while_its_probe_takes_the_only_slot() -> None:
+    (candidate,) = build_engine(1).decide(RouteQuery(CLASS), 1.0).candidates
+    probed = replace(candidate, verdict=CandidateVerdict.NO_SLOT, state=HopState.DOWN, reason="")
+    assert describe_need(probed).need == "to answer the next probe"

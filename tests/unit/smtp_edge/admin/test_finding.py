@@ -542,3 +542,26 @@ def test_input_past_a_limit_is_refused_with_the_reason(served: Served, words: li
     result = ask(served, *words, "--local")
     assert result.exit_code != 0
     assert reason in result.stderr
+
+
+def test_mail_that_was_delivered_at_once_has_a_timeline_only_by_its_id(served: Served) -> None:
+    entry = arrive(served, "ann@x.test", hop="host:up", reply="250 ok").entry
+    assert len(ask(served, "find", "ann@x.test").stdout.splitlines()) == 4
+    assert " accepted " in ask(served, "find", entry.queue_id).stdout
+
+
+@pytest.mark.parametrize(("address", "ending"), [("ann", "11:00:00.000Z: 250 one"), ("bob", "11:01:00.000Z: 250 two")])
+def test_why_gives_each_part_of_a_message_its_own_time(served: Served, address: str, ending: str) -> None:
+    first, second, third = (NOW + timedelta(minutes=count) for count in range(3))
+    notes = (
+        HistoryNote(first, "taken", "host:up", "250 one", "ann@x.test"),
+        HistoryNote(second, "relayed", "host:up", "250 two"),
+        HistoryNote(third, "relayed", "host:up", "250 three"),
+    )
+    arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 two", notes=notes)
+    assert f"relayed to smart host up at 2026-03-04T{ending}" in show(served, "why", f"{address}@x.test")
+
+
+def test_status_counts_the_mail_that_waits(served: Served) -> None:
+    arrive(served, "ann@x.test")
+    assert "queue      1 delivery waiting at this node, the oldest for " in show(served, "status")

@@ -39,7 +39,7 @@ def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> N
     rules = {*Rule, *Obstacle}
     assert rules - RULES.keys() == {  # these are plain words already
         *(Rule.TO_FALLBACK, Rule.TO_PARTNER),
-        *(Obstacle.OVER_RATE, Obstacle.OVER_QUOTA, Obstacle.TOO_MANY_HOPS, Obstacle.SET_ASIDE),
+        *(Obstacle.OVER_RATE, Obstacle.TOO_MANY_HOPS, Obstacle.SET_ASIDE),
         *(Obstacle.ROUTE_POLICY, Obstacle.CARRIED_POLICY, Obstacle.SUSPENDED, Obstacle.OBJECTING_EXIT_DOWN),
         *(Obstacle.LOOKING_UP, Obstacle.SITE_BUSY, Obstacle.SITE_THROTTLED, Obstacle.SITE_EXHAUSTED),
         *(Rule.NAMED, Obstacle.IN_DOUBT, Obstacle.NAMED_HOP_DOWN, Obstacle.NAMED_HOP_BARRED),

@@ -123,12 +123,10 @@ def test_nodes_shows_each_members_state_and_who_says_so(served: Served) -> None:
         "relay-b", "up", "60 s", "9.1", "01234567", "yes", "3 ms", "0.4 ms", "0 s", "4", "relay-a",
     ]  # fmt: skip
     assert cells(text, "relay-c") == [
-        "relay-c", "unreachable", "40 s", "9.1", *"----", "40 s", "0", "relay-a, relay-b",
+        "relay-c", "unreachable", "40 s", "9.1", *"----", "40 s", "0", "nobody",
     ]  # fmt: skip
-    assert (
-        "\nrelay-c: draining, routes differ, copies of its mail are here, its session ended: connection refused\n"
-        in text
-    )
+    note = "lost by relay-a, relay-b, draining, routes differ, copies of its mail are here"
+    assert f"relay-c: {note}, its session ended: connection refused" in " ".join(text.split())
     assert text.endswith("database 0123456789abcdef\n")
 
 
@@ -139,7 +137,7 @@ def test_nodes_fits_a_terminal_of_120_columns(served: Served) -> None:
 def test_nodes_shows_ids_and_addresses_when_asked(served: Served) -> None:
     text = show(served, "nodes", "--wide")
     assert cells(text, "relay-b")[3:8] == [PEER, "default", "eu", "192.0.2.2:7946", "192.0.2.2:7925"]
-    assert cells(text, "relay-c")[-1] == "relay-a, relay-b"
+    assert cells(text, "relay-c")[-1] == "nobody"
 
 
 def test_nodes_as_json_omits_session_fields_of_nodes_without_a_session(served: Served) -> None:
@@ -192,12 +190,12 @@ def test_links_shows_every_link_of_every_node(served: Served) -> None:
     text = show(served, "links")
     rows = [line.split() for line in text.splitlines() if line.startswith("relay-")]
     assert [row[:4] for row in rows] == [
-        ["relay-a", "a", "host", "up"],
-        ["relay-a", "b", "host", "up"],
+        ["relay-a", "a", "host", "unknown"],
+        ["relay-a", "b", "host", "unknown"],
         ["relay-b", "a", "host", "up"],
         ["relay-b", "b", "host", "up"],
     ]
-    assert rows[0][4:9] == ["100%", "99.0%", "-", "5", "ms"]
+    assert rows[2][4:9] == ["100%", "99.0%", "-", "5", "ms"]
 
 
 def test_queue_shows_totals_and_what_waits(served: Served) -> None:

@@ -9,7 +9,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 def test_every_verdict_but_chosen_has_an_explanation() -> None:
-    assert {*VERDICTS, "chosen"} == set(CandidateVerdict)
+    assert {*VERDICTS, "chosen"} == {*CandidateVerdict, "on-trial"}
 
 
 def test_only_the_verdicts_in_the_table_are_explained() -> None:

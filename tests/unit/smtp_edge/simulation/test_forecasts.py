@@ -42,3 +42,21 @@ def test_both_forecasts_are_within_15_percent(mesh, limit, names):
     seen_mps = mesh.run(60).throughput_mps(25)
     assert (answer.classes[0].then.delivered_mps, simulated_mps) == pytest.approx((seen_mps, seen_mps), rel=0.15)
     assert ("runs out in 1" in show_what_if(answer)) == (limit == "50/day")
+
+
+def test_neither_a_dead_node_nor_the_test_of_a_hung_host_counts_as_a_way_out(mesh):
+    mesh.host("main")
+    for name in "abc":
+        mesh.relay(name, exits=["main"])
+    mesh.run(10)
+    mesh.kill("c")
+    mesh.hang("main", "mail")
+    mesh.load("a", 0.2)
+    mesh.load("b", 0.2)
+    mesh.run(90)
+    for _ in range(10):
+        mesh.run(3)
+        assert ask(mesh, "WhatIf", load_mps=3).classes[0].now.delivered_mps == 0
+        assert [tier.state for tier in ask(mesh, "GetRoutes").routes[0].tiers] == ["out"]
+    states = {link.origin_name: link.condition for link in ask(mesh, "ListLinks").links if link.hop == "host:main"}
+    assert states == {"a": "hanging", "b": "hanging", "c": "no-news"}

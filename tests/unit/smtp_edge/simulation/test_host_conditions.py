@@ -26,6 +26,9 @@ async def read_views(node):
     status = await calls.answer("GetStatus", pb.GetStatusRequest())
     members = await calls.answer("ListNodes", pb.ListNodesRequest())
     links = await calls.answer("ListLinks", pb.ListLinksRequest())
+    states = {host.hop: host.state for host in routes.hosts}
+    assert {host.hop: host.state for host in status.hosts} == states
+    assert {link.hop: link.condition for link in links.links if link.origin == status.node_id}.items() >= states.items()
     relays = {"r1": NodeState(status, pb.GetQueueResponse(), routes)}
     page = build_page(Sample(0.0, "r1", members.nodes, links.links, relays), {})
     return routes, await read_sample(node), page

@@ -171,7 +171,8 @@ def test_a_dead_node_is_named_with_the_mail_that_it_had(served: Served, monkeypa
     code, line = check(served)
     assert code == 1
     assert "unreachable: relay-d (58 deliveries waited there)" in line
-    assert cells(show(served, "nodes"), "relay-d") == ["relay-d", "unreachable", "2.0 h", *"-----", "2.0 h", "58", "-"]
+    row = cells(show(served, "nodes"), "relay-d")
+    assert row == ["relay-d", "unreachable", "2.0 h", *"-----", "2.0 h", "58", "nobody"]
 
 
 def test_a_cleanly_stopped_node_causes_no_finding(well: Served, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -262,7 +262,9 @@ async def test_loopback_is_bound_only_while_the_key_is_set(tmp_path: Path) -> No
         assert await list_answers(port) == ["refused", "220"]
         await change(listeners, on_two_addresses(port))
         assert await list_answers(port) == ["220", "220"]
+        assert listeners.bound_on_loopback == {"smtp": f"127.0.0.1:{port}"}
         await change(listeners, on_two_addresses(port, loopback=False))
+        assert listeners.bound_on_loopback == {}
         assert await list_answers(port) == ["refused", "220"]
 
 
