@@ -27,23 +27,37 @@ TAKES_NO_MAIL = frozenset({*EXIT_FAULTS, HopState.OUT_OF_QUOTA})
 def describe_outlook(engine: RoutingEngine, present: Sequence[Sighting], now: float) -> str:
     """Return a sentence for each group of routes whose mail takes the same hosts, despite the `present` trouble."""
     troubled = {item.key for item in present if item.cause in OF_HOSTS}
-    # A host may hang for single domains, so only the router knows whether it is out.
-    out = {item.subject for item in present if item.cause in OUTAGES - {Cause.EXIT_HANGS}}
-    yielding = {item.subject for item in present if item.cause in YIELDING}
-    stopped = {class_id for item in present for class_id in item.routes}
     routes = sorted(filter(_is_route, engine.views.classes.values()), key=lambda item: troubled.isdisjoint(item.exits))
     groups = defaultdict[str, list[str]](list)
     for route in routes[:ROUTES_MAX]:
-        hops = [] if route.class_id in stopped else _list_used(engine, route.class_id, out, now)
-        if any(hop.name in yielding for hop in hops):
-            hops = _list_chosen(engine, route, now) or hops
-        way = f"now leaves through {' and '.join(hop.name for hop in hops)}" if hops else WAITS
-        if any(hop.id in troubled for hop in hops):
-            way += "; what fails there takes another host if it can"
+        way = _describe_way(_list_hosts(engine, route, present, now), troubled)
         groups[way].append(name_route(route.class_id))
     if len(groups) == 1 and len(routes) <= ROUTES_MAX:
         return f"Mail {next(iter(groups))}."
     return "\n".join(f"Mail of route {', '.join(names)} {way}." for way, names in groups.items())
+
+
+def _describe_way(hops: Sequence[Hop], troubled: Collection[str]) -> str:
+    """Return the words that follow "Mail" if it takes these hosts. `troubled` has the ids of the hosts in trouble."""
+    if not hops:
+        return WAITS
+    way = f"now leaves through {' and '.join(hop.name for hop in hops)}"
+    if any(hop.id in troubled for hop in hops):
+        way += "; what fails there takes another host if it can"
+    return way
+
+
+def _list_hosts(engine: RoutingEngine, route: DestinationClass, present: Sequence[Sighting], now: float) -> list[Hop]:
+    """Return the hosts that take the mail of a route despite the `present` trouble."""
+    if any(route.class_id in item.routes for item in present):
+        return []
+    # A host may hang for single domains, so only the router knows whether it is out.
+    out = {item.subject for item in present if item.cause in OUTAGES - {Cause.EXIT_HANGS}}
+    yielding = {item.subject for item in present if item.cause in YIELDING}
+    hops = _list_used(engine, route.class_id, out, now)
+    if any(hop.name in yielding for hop in hops):
+        return _list_chosen(engine, route, now) or hops
+    return hops
 
 
 def _is_route(destination: DestinationClass) -> bool:
