@@ -99,10 +99,10 @@ async def test_a_quota_warns_at_four_fifths_and_outlives_a_restart_with_another_
     node.send(7)
     assert node.health() == []
     node.send(1)
-    assert node.health() == ["host:a has used 8 of its quota of 10/day"]
+    assert node.health() == ["a has used 8 of its quota of 10/day"]
     await node.keeper.save()
     again = Node(tmp_path, "8/day")
-    assert again.health() == ["host:a has used 8 of its quota of 8/day; its mail uses other smart hosts or waits"]
+    assert again.health() == ["a has used 8 of its quota of 8/day; its mail uses other smart hosts or waits"]
     assert pick_hop(again.engine, RouteQuery(CLASS), 1.0) is None
 
 
@@ -152,7 +152,7 @@ def test_the_warning_counts_messages_in_flight_and_names_the_reserve(tmp_path: P
     node.send(8)
     node.engine.begin(host("a"), CLASS, 1.0)
     assert node.health() == [
-        "host:a has used 9 of its quota of 10/day; the rest is kept for high priority, "
+        "a has used 9 of its quota of 10/day; the rest is kept for high priority, "
         "and other mail uses other smart hosts or waits"
     ]
 
@@ -163,7 +163,7 @@ def test_a_message_that_does_not_fit_is_a_warning_also_below_four_fifths(tmp_pat
     send_to(node.engine, 6, node.now)
     assert node.health() == []
     assert pick_hop(node.engine, RouteQuery(CLASS, recipients=5), node.now) is None
-    used = "host:a has used 6 of its quota of 10 recipients/hour"
+    used = "a has used 6 of its quota of 10 recipients/hour"
     assert node.health() == [f"{used}; a message that needs 5 found no room"]
     node.now = 3661.0
     node.engine.on_timer(node.now)

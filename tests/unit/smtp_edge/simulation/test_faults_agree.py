@@ -56,7 +56,7 @@ def test_all_readers_agree_in_both_routes(mesh, name):
     assert len(table.routes) == 2
     assert next(need.need for need in explain_last(mesh).needs if need.hop == "host:main")
     without_exit = {route for item in mesh.health() for route in item.routes}
-    assert without_exit == (set() if name == "quota" else {"shop", "news"})
+    assert without_exit == {"shop", "news"}
 
 
 def test_a_refusal_stays_with_its_route_while_the_other_route_passes(mesh):

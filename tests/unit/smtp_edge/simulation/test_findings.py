@@ -334,3 +334,81 @@ def test_the_machine_that_a_finding_names_can_be_forgotten_once_all_its_workers_
     assert [it.key for it in mesh.run(15).health("b")] == ["node-unreachable:a"]
     mesh.relays["b"].order(forget)
     assert (mesh.run(1).health("b"), answers) == ([], ["a-2 is up", "a"])
+
+
+SPARE_FAULTS = {
+    "exit-down": lambda mesh: mesh.kill("spare"),
+    "exit-refusing": lambda mesh: mesh.answer("spare", HostReply(PAUSED, "dot")),
+    "exit-hangs": lambda mesh: mesh.hang("spare", "rcpt"),
+    "host-drained": lambda mesh: mesh.drain("spare"),
+}
+BOTH = ["out", "spare"]
+LAYOUTS = {"alone": {"a": BOTH}, "alike": {"a": BOTH, "b": BOTH}, "apart": {"a": ["out"], "b": ["spare"]}}
+
+
+def declare_quota(mesh: Mesh, layout: str) -> None:
+    mesh.host("out", limits=["10/day"])
+    mesh.host("spare", cost=10)
+    for name, exits in LAYOUTS[layout].items():
+        mesh.relay(name, exits=exits)
+
+
+def read_stops(mesh: Mesh) -> dict[str, tuple[str, ...]]:
+    return {finding.key: finding.routes for finding in mesh.health() if finding.critical and finding.routes}
+
+
+@pytest.mark.parametrize("layout", ["alone", *for_release("alike", "apart")])
+@pytest.mark.parametrize("cause", SPARE_FAULTS)
+def test_a_spent_quota_is_no_way_out_when_the_other_host_fails(mesh: Mesh, cause: str, layout: str) -> None:
+    declare_quota(mesh, layout)
+    SPARE_FAULTS[cause](mesh.run(2))
+    send(mesh.run(1), "a", 15)
+    stops = read_stops(mesh.run(60))
+    assert stops.pop(f"{cause}:spare") == ("default",)
+    waits_elsewhere = (cause, layout) == ("exit-hangs", "apart")  # at b, which does not have the host with the quota
+    assert stops == ({} if waits_elsewhere else {"quota:out": ("default",)})
+
+
+def test_a_host_that_has_long_throttled_all_mail_is_no_way_out_either(mesh: Mesh) -> None:
+    declare_quota(mesh, "alone")
+    mesh.answer("out", HostReply("454 Throttling failure: Maximum sending rate exceeded.", "dot"))
+    mesh.kill("spare")
+    send(mesh.run(1), "a", 1)
+    assert read_stops(mesh.run(130)).keys() == {"exit-down:spare", "quota:out"}
+
+
+def test_the_reserve_of_a_quota_is_a_way_out_for_high_priority(mesh: Mesh) -> None:
+    declare_quota(mesh, "alone")
+    mesh.route("codes", via=BOTH, domains=["codes.example"], priority="high")
+    mesh.route("default", via=BOTH)
+    mesh.kill("spare")
+    send(mesh.run(1), "a", 12)
+    assert read_stops(mesh.run(15))["quota:out"] == ("default",)
+    send(mesh, "a", 1, "codes.example")
+    assert read_stops(mesh.run(15))["quota:out"] == ("codes", "default")
+
+
+def test_a_spent_quota_is_a_warning_until_the_node_with_the_other_host_dies(mesh: Mesh) -> None:
+    declare_quota(mesh, "apart")
+    send(mesh.run(2), "a", 15)
+    assert read(mesh.run(20)) == [("quota:out", "warning", 0)]
+    mesh.kill("b")
+    assert read_stops(mesh.run(15)).keys() == {"node-unreachable:b", "quota:out"}
+
+
+def test_a_backlog_at_the_quota_of_the_only_host_is_a_warning(mesh: Mesh) -> None:
+    mesh.host("out", limits=["10/day"])
+    for name in "ab":
+        mesh.relay(name, exits=["out"])
+    send(mesh.run(2), "a", 15)
+    assert read(mesh.run(60)) == [("quota:out", "warning", 0), ("mail-waits:default", "note", 5)]
+    mesh.kill("b")
+    assert read_stops(mesh.run(15)) == {}
+
+
+def test_a_dead_node_is_not_blamed_for_mail_whose_host_is_down(mesh: Mesh) -> None:
+    declare(mesh)
+    mesh.run(2).kill("b")
+    mesh.kill("out")
+    send(mesh, "a", 2)
+    assert read_stops(mesh.run(20)) == {"exit-down:out": ("default",)}
