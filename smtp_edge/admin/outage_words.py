@@ -48,25 +48,46 @@ def _was_late(outage: pb.Outage) -> bool:
 
 def sort_by_harm(outages: Iterable[pb.Outage]) -> list[pb.Outage]:
     """Return the outages that hurt mail, the worst first, and then the others in their given order."""
-    return sorted(
-        outages, key=lambda outage: (rate_harm(outage), outage.waiting_max, _count_late(outage)), reverse=True
-    )
+    return sorted(outages, key=_rank, reverse=True)
 
 
-def describe_harm(outage: pb.Outage) -> str:
-    """Say in a few words what happened to mail. The outage must have its counts."""
+def _rank(outage: pb.Outage) -> tuple[Harm, int, float]:
+    """Return the sort key of an outage. Of those that stopped the same mail, the latest took the last way out."""
+    return rate_harm(outage), outage.waiting_max, outage.since_unix_s if outage.waiting_max else _count_late(outage)
+
+
+def describe_harm(outage: pb.Outage, others: Iterable[pb.Outage] = ()) -> str:
+    """Say in a few words what happened to mail. The outage must have its counts. `others` are listed with it."""
     harms = ["earlier mail may be lost"] if rate_harm(outage) is Harm.ENDANGERED else []
     if outage.waiting_max:
-        harms.append(f"mail stopped: {count_deliveries(outage.waiting_max)} or more waited")
+        harms.append(f"mail stopped: {_describe_waiting(outage)} waited")
     if harms:
         return "; ".join(harms)
     if _was_late(outage):
         return "the provider delivered late"
+    if any(_has_stopped_during(other, outage) for other in others):
+        return "another outage stopped mail"
     if late := _count_late(outage):
         return f"mail was late: {count_of(late, 'recipient')} waited over {bound(DELAY_BOUNDS_S[HURT_BUCKET - 1])}"
     if not outage.subject:
         return "no records of mail"
-    return "mail kept flowing" if outage.meanwhile else "no mail seen meanwhile"
+    return "mail kept flowing" if outage.meanwhile else "no mail delivered meanwhile"
+
+
+def _describe_waiting(outage: pb.Outage) -> str:
+    """Say how much mail waited. Each node counts its own peak, so mail that moved between nodes may count twice."""
+    count = count_deliveries(outage.waiting_max)
+    may_count_twice = len(outage.seen_by) > 1 and outage.waiting_max > 1
+    return f"up to about {count}" if may_count_twice else f"{count} or more"
+
+
+def _has_stopped_during(other: pb.Outage, outage: pb.Outage) -> bool:
+    """Return True if another outage stopped mail of the routes of an outage while that lasted."""
+    if not (other.stopped_unix_s and outage.subject):
+        return False
+    first_s, last_s = other.stopped_unix_s
+    shares_routes = not (outage.routes and other.routes) or not set(outage.routes).isdisjoint(other.routes)
+    return shares_routes and first_s <= outage.until_unix_s and outage.since_unix_s <= last_s
 
 
 def _count_late(outage: pb.Outage) -> int:

@@ -57,7 +57,7 @@ def list_places(cluster: Cluster, relay: str, address: str) -> dict[str, Callabl
         "the log": lambda: read_log(cluster, find_holder()),
         "queue": lambda: run(cluster, find_holder(), "queue", "list", "--local", "--domain", domain),
         "mailq": lambda: run(cluster, find_holder(), "postqueue", "-p"),
-        "report": lambda: run(cluster, find_holder(), "report", "--local", "--top=99").partition("deferred  reason")[2],
+        "report": lambda: run(cluster, find_holder(), "report", "--local", "--top=99").partition("waited  reason")[2],
         "find": partial(run, cluster, relay, "find", address),
         "why": lambda: re.sub(r"next hop +needs(\n.+)*", "", run(cluster, relay, "why", address)),
         "the console": partial(read_console, cluster, address),

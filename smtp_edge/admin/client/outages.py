@@ -343,7 +343,11 @@ def _list_outages(subjects: Mapping[str, Mapping[str, list[_Seen]]]) -> Iterator
 
 
 def _assign_stops(outages: Iterable[pb.Outage]) -> None:
-    """Leave a stop of mail that several outages share to the one that began last, which took the last way out."""
+    """Compare the outages that have stopped the same mail. The one that began last took the last way out.
+
+    That one gets the highest count, so that it is listed first. An outage that spans the stops of several later ones
+    gets no period of its own, because mail flowed between them.
+    """
     kept: list[pb.Outage] = []
     for outage in sorted(filter(attrgetter("stopped_unix_s"), outages), key=lambda outage: -outage.since_unix_s):
         first, last = (
@@ -352,11 +356,10 @@ def _assign_stops(outages: Iterable[pb.Outage]) -> None:
         )
         if first is None or last is None:
             kept.append(outage)
-            continue
-        if first is last:
+        elif first is last:
             last.waiting_max = max(last.waiting_max, outage.waiting_max)
-        outage.waiting_max = 0
-        del outage.stopped_unix_s[:]
+        else:
+            del outage.stopped_unix_s[:]
 
 
 def _explains_stop(later: pb.Outage, outage: pb.Outage, at_s: float) -> bool:

@@ -36,7 +36,7 @@ RANKINGS = {
     "recipient_domains": ("delivered", "top recipient domains"),
     "failing_recipients": ("bounced", "addresses that keep bouncing"),
     "bounce_reasons": ("bounced", "reason"),
-    "deferral_reasons": ("deferred", "reason"),
+    "deferral_reasons": ("waited", "reason"),
     "refusal_reasons": ("refused", "reason"),
     "refused_clients": ("refused", "client"),
 }
@@ -120,7 +120,7 @@ def _show_report(merged: pb.GetReportResponse, outages: pb.ListOutagesResponse) 
         [
             ("accepted", f"{count_of(total.accepted, 'message')}, {size(total.accepted_bytes)}"),
             ("delivered", count_of(total.delivered, "recipient")),
-            ("deferred", count_of(total.deferred, "time")),
+            ("deferred", f"{count_of(total.deferred, 'time')}, to a later retry"),
             ("bounced", count_of(total.bounced, "recipient")),
             *_describe_feedback(total),
             ("refused", count_of(total.refused, "time")),
@@ -149,11 +149,11 @@ def _show_harm(merged: pb.ListOutagesResponse) -> Iterator[str]:
     for worst in outage_words.sort_by_harm(merged.outages)[:1]:
         if outage_words.rate_harm(worst):
             since = show_time(datetime.fromtimestamp(worst.since_unix_s, UTC))
-            yield wrap(f"{_show_harm_of(worst)}.\nFrom {since}, {outage_words.summarise(worst)}.")
+            yield wrap(f"{_show_harm_of(worst, merged)}.\nFrom {since}, {outage_words.summarise(worst)}.")
 
 
-def _show_harm_of(outage: pb.Outage) -> str:
-    return outage_words.describe_harm(outage).capitalize()
+def _show_harm_of(outage: pb.Outage, merged: pb.ListOutagesResponse) -> str:
+    return outage_words.describe_harm(outage, merged.outages).capitalize()
 
 
 def _show_outages(merged: pb.ListOutagesResponse) -> Iterator[str]:
@@ -163,7 +163,7 @@ def _show_outages(merged: pb.ListOutagesResponse) -> Iterator[str]:
         lines.append(f"The shortest {merged.omitted} are not listed; choose a shorter period.")
     lines += [f"What {name} saw and delivered is missing: {why}" for name, why in sorted(merged.missing.items())]
     yield wrap("\n".join(lines))
-    yield from map(_show_outage, outage_words.sort_by_harm(reversed(merged.outages)))
+    yield from (_show_outage(outage, merged) for outage in outage_words.sort_by_harm(reversed(merged.outages)))
     length = outage_words.format_length
     rows = [
         (item.provider, outage_words.describe_availability(item), length(item.unavailable_s), length(item.unknown_s))
@@ -173,7 +173,7 @@ def _show_outages(merged: pb.ListOutagesResponse) -> Iterator[str]:
         yield table(("provider", "available", "unavailable", "unknown"), rows)
 
 
-def _show_outage(outage: pb.Outage) -> str:
+def _show_outage(outage: pb.Outage, merged: pb.ListOutagesResponse) -> str:
     since = show_time(datetime.fromtimestamp(outage.since_unix_s, UTC))
     until = "now" if outage.ongoing else show_time(datetime.fromtimestamp(outage.until_unix_s, UTC))
     rows = [
@@ -182,7 +182,7 @@ def _show_outage(outage: pb.Outage) -> str:
         ("  why", outage_words.describe_reason(outage) or "-"),
         *(("  mail", phrase) for phrase in outage_words.describe_mail(outage)),
     ]
-    return f"{_show_harm_of(outage)}\n{pairs(rows, 8)}"
+    return f"{_show_harm_of(outage, merged)}\n{pairs(rows, 8)}"
 
 
 def _describe_feedback(total: pb.Volumes) -> Iterator[tuple[str, str]]:

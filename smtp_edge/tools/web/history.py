@@ -31,7 +31,9 @@ def convert_outages(merged: pb.ListOutagesResponse, *, with_mail: bool = False) 
     """
     outages = outage_words.sort_by_harm(merged.outages) if with_mail else merged.outages
     return {
-        "outages": [_convert_outage(outage) | (_convert_mail(outage) if with_mail else {}) for outage in outages],
+        "outages": [
+            _convert_outage(outage) | (_convert_mail(outage, merged) if with_mail else {}) for outage in outages
+        ],
         "omitted": merged.omitted,
         "missing": [{"name": name, "reason": reason} for name, reason in sorted(merged.missing.items())],
     }
@@ -92,10 +94,10 @@ def _list_parts(outage: pb.Outage) -> list[tuple[float, float]]:
     return list(zip(bounds_s[::2], bounds_s[1::2], strict=True))
 
 
-def _convert_mail(outage: pb.Outage) -> Json:
+def _convert_mail(outage: pb.Outage, merged: pb.ListOutagesResponse) -> Json:
     return {
         "harm": outage_words.rate_harm(outage).name.lower(),
-        "effect": outage_words.describe_harm(outage),
+        "effect": outage_words.describe_harm(outage, merged.outages),
         "stopped": list(outage.stopped_unix_s),
         "mail": list(outage_words.describe_mail(outage)),
     }

@@ -187,7 +187,7 @@ def check_night(options):
             has_end = -15 <= outage.until_unix_s - until_s <= outage.untested_s + 15
             stored = f"stored {outage.out_s:.0f} s, of which {outage.untested_s:.0f} s as untested"
             yield has_start and has_end, f"{outage.subject}: played {until_s - since_s:.0f} s, {stored}"
-            if outage.waiting_max:  # its mail leaves in the very second in which it ends
+            if outage.subject == worst.subject:  # its mail leaves in the very second in which it ends
                 offered = RATE_MPS * (until_s - since_s)
                 is_near = abs(offered - outage.waiting_max) <= 15 * RATE_MPS
                 yield is_near, f"{outage.subject}: {outage.waiting_max} told as waiting, {offered:.0f} offered"

@@ -155,7 +155,7 @@ def test_the_outages_that_hurt_mail_come_first():
         "mail stopped: 3 deliveries or more waited",
         "mail was late: 2 recipients waited over 10 s",
         "mail kept flowing",
-        "no mail seen meanwhile",
+        "no mail delivered meanwhile",
     ]
 
 
@@ -190,12 +190,26 @@ def test_a_node_with_a_broken_link_is_not_named_as_unaffected():
     assert list(map(outage_words.describe_witnesses, merged.outages)) == ["seen by a", "seen by b, but not by a"]
 
 
-@pytest.mark.parametrize(("stopped_until_s", "waiting"), [(700, [4, 2, 0]), (800, [4, 2, 4])])
-def test_a_long_outage_has_no_stop_between_two_others_that_stopped_mail(stopped_until_s, waiting):
+@pytest.mark.parametrize(("stopped_until_s", "period"), [(700, []), (800, [150, 800])])
+def test_a_long_outage_has_no_stop_between_two_others_that_stopped_mail(stopped_until_s, period):
     spare = see(20, 800, "host:spare", stopped_unix_s=[150, stopped_until_s], waiting_max=4, routes=["default"])
     first = see(150, 200, stopped_unix_s=[150, 200], waiting_max=2, routes=["default"])
     second = see(600, 700, stopped_unix_s=[600, 700], waiting_max=4, routes=["default"])
-    assert [outage.waiting_max for outage in merge_watchers(a=[spare, first, second]).outages] == waiting
+    outages = merge_watchers(a=[spare, first, second]).outages
+    assert [outage.stopped_unix_s for outage in outages] == [[600, 700], [150, 200], period]
+
+
+def test_each_outage_during_a_stop_says_that_mail_stopped():
+    stop = {"stopped_unix_s": [150, 200], "waiting_max": 4, "routes": ["default"]}
+    seen = [see(100, 200, **stop), see(150, 200, "host:spare", **stop), see(90, 200, "node:c"), see(20, 30, "node:d")]
+    outages = outage_words.sort_by_harm(merge_watchers(a=seen, b=seen).outages)
+    assert outages[0].subject == "host:spare"
+    assert [outage_words.describe_harm(outage, outages) for outage in outages] == [
+        "mail stopped: up to about 8 deliveries waited",
+        "mail stopped: up to about 8 deliveries waited",
+        "another outage stopped mail",
+        "no mail delivered meanwhile",
+    ]
 
 
 def test_witnesses_and_missing_nodes_are_named():

@@ -35,7 +35,7 @@ def test_the_refusal_of_a_spare_becomes_a_note_also_for_a_node_without_exits(mes
     worst, earlier = sort_by_harm(merged.outages)
     assert (worst.subject, worst.ongoing, worst.ended) == ("host:spare", False, False)
     assert worst.waiting_max > 5
-    assert earlier.waiting_max == 0
+    assert 0 < earlier.waiting_max <= worst.waiting_max
     assert 0 < merged.providers[1].unavailable_s == worst.out_s < 17
     mesh.drain("main")
     assert list(mesh.run(10).health("edge")) == []

@@ -1,4 +1,4 @@
-// The last 24 hours: volumes, delays, top senders and receivers, and why mail failed or was deferred.
+// The last 24 hours: volumes, delays, top senders and receivers, and why mail failed or waited.
 
 import { address, get } from "../api.js";
 import { dayChart, dayLegend } from "../drawings.js";
@@ -22,7 +22,7 @@ export function show({ data }) {
       tile("Accepted", number(total.accepted), `messages, ${size(total.accepted_bytes)}`, mail("")),
       tile("Delivered", number(total.delivered),
         data.delay_s === null ? "recipients" : `95% within ${bound(data.delay_s)}`, mail("delivered")),
-      tile("Deferred", number(total.deferred), "times", address("queue", { state: "deferred" })),
+      tile("Deferred", number(total.deferred), "times, to a later retry", address("queue", { state: "deferred" })),
       tile("Bounced", number(total.bounced), "recipients", mail("bounced")),
       total.bounced_later + total.complaints > 0 &&
         tile("Bounced later", number(total.bounced_later), `and ${count(total.complaints, "complaint")}`, mail("bounced-later")),
@@ -31,7 +31,7 @@ export function show({ data }) {
     h("div.columns",
       showTop("Top senders", "Messages", data.senders, search("from")),
       showTop("Top receiving domains", "Deliveries", data.recipient_domains, search("to")),
-      showTop("Why mail was deferred", "Times", data.deferral_reasons),
+      showTop("Why mail waited, for a provider or a retry", "Times", data.deferral_reasons),
       showTop("Why mail bounced", "Recipients", data.bounce_reasons),
       showTop("Addresses that keep bouncing", "Bounces", data.failing_recipients.filter(row => row.count > 1), search("to")),
       showTop("Why mail was refused", "Replies", data.refusal_reasons),
