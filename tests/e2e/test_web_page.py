@@ -389,6 +389,9 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
         demo.kill("relay B")
         expect(show(tab, "overview").get_by_role("status")).to_contain_text("relay-b is missing: no answer from")
         expect(tab.get_by_role("heading", name="Node unreachable")).to_have_text(["Node unreachable: relay-b"])
+        expect(tab.get_by_text("has no way out")).to_have_count(1)
+        tab.set_viewport_size({"width": 360, "height": 800})
+        assert tab.locator(".stop .gist").evaluate("cause => cause.scrollWidth <= cause.clientWidth")
 
 
 def test_a_host_that_is_set_aside_has_a_button_that_brings_it_back(page: Page) -> None:

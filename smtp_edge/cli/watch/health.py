@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
+from router.class_ids import name_route
 from smtp_edge.admin.client.answers import list_named_values, list_values
 from smtp_edge.base.monitoring.findings import UNKNOWN, Finding
+from smtp_edge.base.monitoring.stops import list_stops
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller
 from smtp_edge.cli.shared.common import Duration, read_option
 from smtp_edge.cli.watch.status_text import name_finding
@@ -94,18 +98,35 @@ def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
         }
         click.echo(json.dumps(whole, indent=2))
         sys.exit(report.level)
-    click.echo(_format_status_line(report, node, implied, measured))
+    status_line = _format_status_line(report, node, implied, measured)
+    click.echo(status_line)
     for finding in (*report.findings, *report.notes):
-        click.echo(_clean(name_finding(finding), FINDING_BYTES_MAX).replace("|", "/"))
-        if finding.advice:
-            click.echo(finding.advice)
+        click.echo("\n".join(_list_details(finding, status_line)))
+    if any(finding.routes for finding in report.findings):
+        click.echo("Mail without a way out waits in the queue, and leaves by itself when a host takes it again.")
+        if len(report.answers) < measured["members"]:
+            click.echo("Mail that waits at other nodes is not counted: add --everywhere.")
     sys.exit(report.level)
+
+
+def _list_details(finding: Finding, status_line: str) -> Iterator[str]:
+    """Yield the lines of a finding: its name, its text unless the status line has all of it, and what to do."""
+    from smtp_edge.features.notify.wording import find_step
+
+    yield _clean_for_nagios(name_finding(finding))
+    text = _clean_for_nagios(finding.text, TEXT_BYTES_MAX)
+    if text not in status_line:
+        yield f"  {text}"
+    if finding.advice:
+        yield finding.advice
+    elif finding.level and (step := find_step(finding.cause, finding.subject)):
+        yield f"  Next: {_clean_for_nagios(step)}"
 
 
 def _format_status_line(report: HealthReport, node: str, implied: str, measured: dict[str, float]) -> str:
     """Format the first line of a Nagios plugin: the status, the nodes, the findings, and the performance data."""
     node = _clean(node, NAMES_BYTES_MAX)
-    parts = [_describe(finding, implied) for finding in report.findings]
+    parts = list(_describe_all(report.findings, implied))
     if not parts:
         parts.append(f"{measured.get('waiting', 0):.0f} waiting, no problems")
     parts += [f"note: {_describe(note, implied)}" for note in report.notes]
@@ -115,6 +136,19 @@ def _format_status_line(report: HealthReport, node: str, implied: str, measured:
     if measured:
         text += " | " + " ".join(f"{name}={value:.15g}{UNITS.get(name, '')}" for name, value in measured.items())
     return f"SMTPMESH {WORDS[report.level]} - {text}"
+
+
+def _describe_all(findings: Sequence[Finding], implied: str) -> Iterator[str]:
+    """Yield the text of each finding. An effect that has several causes is said once, before the first of them."""
+    shared = [stop for stop in list_stops(findings) if len(stop.causes) > 1]
+    for stop in shared:
+        waiting = f" ({stop.waiting} waiting)" if stop.waiting else ""
+        routes = _clean(", ".join(map(name_route, stop.routes)), NAMES_BYTES_MAX)
+        yield f"no way out for {routes}{waiting}"
+        for number, cause in enumerate(stop.causes, 1):
+            yield f"cause {number}: {_describe(replace(cause, routes=(), waiting=0), implied)}"
+    told = {cause.key for stop in shared for cause in stop.causes}
+    yield from (_describe(finding, implied) for finding in findings if finding.key not in told)
 
 
 def _describe(finding: Finding, implied: str) -> str:
@@ -131,17 +165,19 @@ def _show(finding: Finding, implied: str) -> dict[str, Any]:
 
 
 def _summarise(findings: list[str], bytes_max: int) -> str:
-    """Join as many findings as fit into `bytes_max`, and say how many are left out.
-
-    A bar is replaced, because monitoring systems take everything after it for performance data.
-    """
+    """Join as many findings as fit into `bytes_max`, and say how many are left out."""
     texts: list[str] = []
     for finding in findings:
-        text = _clean(finding, FINDING_BYTES_MAX).replace("|", "/")
+        text = _clean_for_nagios(finding)
         if len("; ".join([*texts, text]).encode()) > bytes_max:
             return "; ".join([*texts, f"and {len(findings) - len(texts)} more (--json lists all)"])
         texts.append(text)
     return "; ".join(texts)
+
+
+def _clean_for_nagios(text: str, bytes_max: int = FINDING_BYTES_MAX) -> str:
+    """Clean text, and replace any bar, because monitoring systems take everything after one for performance data."""
+    return _clean(text, bytes_max).replace("|", "/")
 
 
 def _clean(text: str, bytes_max: int) -> str:

@@ -43,7 +43,7 @@ class Words(NamedTuple):
     step: str
 
 
-_FIX_ACCOUNT = f"Fix what the reply names at the provider, and then test it: {TEST_HOST}"
+_FIX_ACCOUNT = f"Fix the account or login as the reply says, and then test it: {TEST_HOST}"
 _ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"
 _START_NODE = (
     "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "
@@ -121,6 +121,16 @@ def write_test(node: str, outlook: str) -> Notice:
     return Notice("smtpmesh TEST: notices reach you", f"{text}\n\n{outlook[:TEXT_CHARACTERS_MAX]}".strip(), Grade.OVER)
 
 
+def find_step(cause: str, subject: str) -> str:
+    """Return the next step for a reader of `health`. It is empty if notices only refer to that command."""
+    step = _write_step(cause, subject)
+    return "" if HEALTH in step else step
+
+
+def _write_step(cause: str, subject: str) -> str:
+    return _get_words(cause).step.replace("{}", shlex.quote(subject))
+
+
 def _label(news: News) -> str:
     if news.grade is Grade.OVER:
         return "RESOLVED"
@@ -159,6 +169,6 @@ def _write_paragraph(news: News) -> str:
     return (
         f"{_label(news)}{trend}: {sighting.text}\n"
         f"Since {since}, seen by node {sighting.node}.\n"
-        f"Next: {_get_words(sighting.cause).step.replace('{}', shlex.quote(sighting.subject))}\n"
+        f"Next: {_write_step(sighting.cause, sighting.subject)}\n"
         f"More: smtpmesh docs on-call#{sighting.cause}"
     )

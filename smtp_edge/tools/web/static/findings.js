@@ -1,4 +1,4 @@
-// Shows the findings of the cluster, the worst first. Each is one line with its cause and effects, which unfolds.
+// Shows the findings of the cluster, the worst first. Each names its cause, and unfolds to say what to do.
 
 import { h } from "./dom.js";
 import { count, duration, nameRoute, names, secondsUntil, sentence } from "./format.js";
@@ -10,24 +10,46 @@ const FAILOVERS = ["exit-down", "exit-refusing", "link-down"]; // these are warn
 
 export const listProblems = ({ findings }) => findings.filter(finding => finding.level !== "note");
 
-/** Show all findings and backlogs. Findings that differ only in their subjects and reasons are shown together. */
+/** Show all findings and backlogs. Mail without a way out comes first, with its causes below it. */
 export function showFindings(cluster) {
-  const { findings, backlogs, missing } = cluster;
-  const groups = Map.groupBy(findings, it => JSON.stringify([it.cause, it.level, it.nodes, it.routes, it.waiting]));
-  const shown = [...groups.values()].map(showGroup);
-  const folded = shown.splice(GROUPS_MAX);
+  const { findings, stops, backlogs, missing } = cluster;
+  const others = findings.filter(finding => !finding.routes.length);
   return h("section.findings", { "aria-label": "Findings" },
     !listProblems(cluster).length && !missing.length && notice("good", h("b", "Healthy. "), "Nothing needs attention."),
-    shown,
-    folded.length > 0 && h("details", h("summary", `${folded.length} more`), h("div.findings", folded)),
+    fold([
+      ...stops.map(stop => showStop(stop, findings)),
+      ...groupAlike(others).map(group => showGroup(group, describeEffects(group[0], stops))),
+    ]),
     backlogs.map(({ route, text }) => notice("info", h("b", `Backlog of the route ${nameRoute(route)}: `), `${text}.`)));
 }
 
-/** Show the worst cause in one line if it is critical, for the views that do not list the findings. */
-export function showWorst({ findings }) {
-  const worst = findings.filter(finding => finding.level === "critical" && finding.cause === findings[0].cause);
-  return worst.length > 0 &&
-    notice("bad", h("b", `${nameCause(worst)}. `), `${describeEffects(worst[0])} `, link("Details", "overview"));
+/** Name the critical findings in one banner, for the views that do not list the findings. */
+export function showWorst({ findings, stops }) {
+  const critical = findings.filter(finding => finding.level === "critical");
+  if (!critical.length) return null;
+  const effects = stops.slice(0, GROUPS_MAX).map(describeStop).join(" ") || describeWaiting(critical[0].waiting);
+  const causes = [...Map.groupBy(critical, finding => finding.cause).values()].map(nameCause);
+  return notice("bad", h("b", `${causes.join(". ")}. `), `${effects} `, link("Details", "overview"));
+}
+
+/** Group the findings that differ only in their subjects and reasons. */
+const groupAlike = findings =>
+  [...Map.groupBy(findings, it => JSON.stringify([it.cause, it.level, it.nodes, it.waiting])).values()];
+
+function fold(banners) {
+  const folded = banners.slice(GROUPS_MAX);
+  return [
+    banners.slice(0, GROUPS_MAX),
+    folded.length > 0 && h("details", h("summary", `${folded.length} more`), h("div.findings", folded)),
+  ];
+}
+
+function showStop(stop, findings) {
+  const causes = findings.filter(({ cause, subject }) => stop.causes.includes(`${cause}:${subject}`));
+  return h("div.notice.stop.bad", { key: stop.causes[0] },
+    h("div", h("b", describeStop(stop)),
+      " Mail stays in the queue, and leaves by itself when a provider takes it again. Open a cause to see what to do."),
+    fold(causes.map(finding => showGroup([finding], ""))));
 }
 
 function nameCause(group) {
@@ -35,7 +57,7 @@ function nameCause(group) {
   return `${sentence(group[0].cause.replace(/^exit-/, "provider-").replaceAll("-", " "))}${subjects && `: ${subjects}`}`;
 }
 
-function showGroup(group) {
+function showGroup(group, effects) {
   const [{ cause, subject, level, nodes, help }] = group;
   const key = `${cause} ${subject}`;
   const links = new Map(group.flatMap(finding => finding.links).map(it => [it.text, link(it.text, it.view, it.query)]));
@@ -47,7 +69,7 @@ function showGroup(group) {
   const since = group.map(finding => finding.since).filter(Boolean).sort()[0];
   return h("details.notice.finding", { key, class: LEVEL_TONES[level] },
     h("summary", h("h2", nameCause(group)),
-      h("span.gist", h("b", describeEffects(group[0])), " ", h("span.preview", group[0].reason.replaceAll("`", ""))),
+      h("span.gist", h("b", effects), " ", h("span.preview", group[0].reason.replaceAll("`", ""))),
       badge(level, LEVEL_TONES[level])),
     group.map(finding => h("div", prose(finding.reason))),
     [...new Set(group.flatMap(finding => finding.advice))].map(hint => h("div", prose(hint))),
@@ -59,10 +81,14 @@ function showGroup(group) {
     help && h("p", h("b", "What to do: "), prose(help)));
 }
 
-function describeEffects({ cause, level, routes, waiting }) {
-  return [
-    routes.length > 0 && `Mail of the route${routes.length > 1 ? "s" : ""} ${names(routes.map(nameRoute))} has no way out.`,
-    level === "warning" && FAILOVERS.includes(cause) && "Mail takes another way.",
-    waiting > 0 && `${count(waiting, "delivery waits", "deliveries wait")}.`,
-  ].filter(Boolean).join(" ");
+const describeWaiting = waiting => (waiting > 0 ? `${count(waiting, "delivery waits", "deliveries wait")}.` : "");
+
+function describeStop({ routes, waiting }) {
+  const subject = `Mail of the route${routes.length > 1 ? "s" : ""} ${names(routes.map(nameRoute))}`;
+  return `${subject} has no way out. ${describeWaiting(waiting)}`.trim();
+}
+
+function describeEffects({ cause, level, waiting }, stops) {
+  const failsOver = level === "warning" && FAILOVERS.includes(cause) && !stops.length;
+  return `${failsOver ? "Mail takes another way." : ""} ${describeWaiting(waiting)}`.trim();
 }

@@ -67,7 +67,7 @@ function showWait(cluster, why) {
   return card(`Why it waits at ${why.node_name}`, !cluster.read_only && actions.flat().map(act),
     waiting.map(({ delivery, answer, next, needs }) => h("div.wait", { key: delivery.copy },
       facts([
-        ["Reason", [deliveryBadge(delivery), " ", sentence(answer)]],
+        ["Reason", [deliveryBadge(delivery), " ", answer]],
         ["Next", prose(sentence(next))],
         ["For", waiting.length > 1 && delivery.recipients.join(", ")],
       ]),

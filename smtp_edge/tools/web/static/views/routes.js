@@ -44,7 +44,7 @@ function showReliability(hop) {
 const showArrival = hop => ("arrival_s" in hop ? duration(hop.arrival_s) : h("span.dim", "unmeasured"));
 
 function describeChoice({ label, state }) {
-  if (["refusing", "hanging"].includes(state)) return `The next message tests ${label}, which is ${state}.`;
+  if (["refusing", "hanging"].includes(state)) return `The next message tests ${label}, which is ${state}. It waits if that fails.`;
   return `The next message goes to ${label}.`;
 }
 

@@ -25,6 +25,11 @@ from tests.unit.smtp_edge.admin.views import PEER, Served
 from tests.unit.smtp_edge.cli.invocations import ask, cells, show
 from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new, hold
 
+BOTH_DOWN = (
+    "relay-a: no way out for default, partners (1 waiting); "
+    "cause 1: a is down: connect-failed; cause 2: b is down: connect-failed | "
+)
+
 
 @pytest.fixture(autouse=True)
 def quiet() -> Iterator[None]:
@@ -118,7 +123,17 @@ def test_mail_without_a_way_out_is_critical(well: Served) -> None:
     put(well)
     code, line = check(well)
     assert code == 2
-    assert "b is down: connect-failed (no way out for default; 1 waiting) | " in line
+    assert BOTH_DOWN in line
+
+
+def test_causes_that_the_status_line_has_no_room_for_follow_in_full_with_their_next_step(well: Served) -> None:
+    texts = {name: f"{name} refuses mail: 554 {'very ' * 40}paused" for name in "abcde"}
+    for name, text in texts.items():
+        well.view.problems.show(Cause.EXIT_REFUSING, name, text)
+    _, shown = check(well)
+    assert "2 more" in shown
+    assert [shown.count(text) for text in texts.values()] == [1] * 5
+    assert shown.endswith("and then test it: smtpmesh send YOUR-ADDRESS --via e")
 
 
 def test_mail_that_matches_no_route_is_critical(well: Served) -> None:
@@ -138,7 +153,7 @@ def test_deferred_mail_without_a_way_out_stays_critical(well: Served) -> None:
     well.view.engine.set_backlog("default", 0)
     code, line = check(well)
     assert code == 2
-    assert "b is down: connect-failed (no way out for default; 1 waiting) | " in line
+    assert BOTH_DOWN in line
     assert "route default: 1 waiting" in show(well, "routes")
     assert cells(show(well, "nodes"), "relay-a")[9] == "1"
 
