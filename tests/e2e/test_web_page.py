@@ -386,6 +386,7 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
         tab.get_by_role("region", name="Timeline").locator("rect.stopped").click()
         expect(tab.get_by_text("seen by relay-a, relay-b")).to_be_visible()
         expect(show(tab, "charts").locator(".shade")).to_have_text("outage")
+        expect(show(tab, "routes").get_by_text("takes no mail", exact=True)).to_be_visible()
         demo.kill("relay B")
         expect(show(tab, "overview").get_by_role("status")).to_contain_text("relay-b is missing: no answer from")
         expect(tab.get_by_role("heading", name="Node unreachable")).to_have_text(["Node unreachable: relay-b"])

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from router.class_ids import name_route
 from smtp_edge.base.monitoring.findings import Finding
 
 
@@ -16,6 +17,14 @@ class Stop:
     waiting: int
     causes: Sequence[Finding]
 
+    def describe(self) -> str:
+        waiting = f" ({self.waiting} waiting)" if self.waiting else ""
+        return f"no way out for {', '.join(map(name_route, self.routes))}{waiting}"
+
+    def list_bare_causes(self) -> list[Finding]:
+        """Return the causes without their effects."""
+        return [replace(cause, routes=(), waiting=0) for cause in self.causes]
+
 
 def list_stops(findings: Sequence[Finding]) -> list[Stop]:
     """Return the stops, the widest first. A finding joins a stop that includes all its routes and nodes."""
@@ -26,6 +35,13 @@ def list_stops(findings: Sequence[Finding]) -> list[Stop]:
         widest = next((other for other in groups if _includes(other, cause)), cause)
         groups.setdefault(widest, []).append(cause)
     return [Stop(widest.routes, max(cause.waiting for cause in group), group) for widest, group in groups.items()]
+
+
+def split_shared_stops(findings: Sequence[Finding]) -> tuple[list[Stop], list[Finding]]:
+    """Return the stops that have several causes, and the findings that are not among those causes."""
+    shared = [stop for stop in list_stops(findings) if len(stop.causes) > 1]
+    keys = {cause.key for stop in shared for cause in stop.causes}
+    return shared, [finding for finding in findings if finding.key not in keys]
 
 
 def _includes(wide: Finding, narrow: Finding) -> bool:

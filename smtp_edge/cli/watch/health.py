@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from router.class_ids import name_route
 from smtp_edge.admin.client.answers import list_named_values, list_values
 from smtp_edge.base.monitoring.findings import UNKNOWN, Finding
-from smtp_edge.base.monitoring.stops import list_stops
+from smtp_edge.base.monitoring.stops import split_shared_stops
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller
 from smtp_edge.cli.shared.common import Duration, read_option
 from smtp_edge.cli.watch.status_text import name_finding
@@ -140,15 +138,12 @@ def _format_status_line(report: HealthReport, node: str, implied: str, measured:
 
 def _describe_all(findings: Sequence[Finding], implied: str) -> Iterator[str]:
     """Yield the text of each finding. An effect that has several causes is said once, before the first of them."""
-    shared = [stop for stop in list_stops(findings) if len(stop.causes) > 1]
-    for stop in shared:
-        waiting = f" ({stop.waiting} waiting)" if stop.waiting else ""
-        routes = _clean(", ".join(map(name_route, stop.routes)), NAMES_BYTES_MAX)
-        yield f"no way out for {routes}{waiting}"
-        for number, cause in enumerate(stop.causes, 1):
-            yield f"cause {number}: {_describe(replace(cause, routes=(), waiting=0), implied)}"
-    told = {cause.key for stop in shared for cause in stop.causes}
-    yield from (_describe(finding, implied) for finding in findings if finding.key not in told)
+    stops, others = split_shared_stops(findings)
+    for stop in stops:
+        yield stop.describe()
+        for number, cause in enumerate(stop.list_bare_causes(), 1):
+            yield f"cause {number}: {_describe(cause, implied)}"
+    yield from (_describe(finding, implied) for finding in others)
 
 
 def _describe(finding: Finding, implied: str) -> str:

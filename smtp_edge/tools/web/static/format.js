@@ -10,6 +10,13 @@ export const percent = share => `${number(100 * share)}%`;
 /** Format an availability or a reliability. */
 export const score = share => `${Math.round(100 * share)}%`;
 
+/** Say why the scores of a link are not shown, or return "". Those from before a fault would contradict its state. */
+export function explainNoScore(link) {
+  if (link.is_stale) return "no news";
+  if (link.fault) return "takes no mail";
+  return link.is_measured ? "" : "unmeasured";
+}
+
 export const latency = seconds => (seconds < 1 ? `${Math.round(1000 * seconds)} ms` : `${number(seconds)} s`);
 
 export const sentence = text => text.charAt(0).toUpperCase() + text.slice(1);

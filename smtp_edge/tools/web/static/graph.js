@@ -4,7 +4,7 @@
 
 import { address, go, redraw } from "./api.js";
 import { h } from "./dom.js";
-import { count, duration, latency, nameRoute, names, number, score, sentence } from "./format.js";
+import { count, duration, explainNoScore, latency, nameRoute, names, number, score, sentence } from "./format.js";
 import { badge, button, card, detail, empty, facts } from "./widgets.js";
 import "./wires.js";
 
@@ -121,7 +121,7 @@ function showTier({ cost, providers }, index, links) {
 }
 
 function showPanel(link, graph, memory) {
-  const ratio = (value, meaning) => (link.is_measured ? [score(value), detail(meaning)] : "unmeasured");
+  const ratio = (value, meaning) => explainNoScore(link) || [score(value), detail(meaning)];
   const cost = link.cost ? `plus cost ${link.cost}` : "1 is the best";
   const source = link.by_gossip ? "heard by gossip" : `from ${link.from} itself`;
   return h("section", { "aria-label": "Selected link" },

@@ -3,7 +3,7 @@
 import { address, getAll } from "../api.js";
 import { drainButton } from "../dialogs.js";
 import { h } from "../dom.js";
-import { latency, number, score } from "../format.js";
+import { explainNoScore, latency, number, score } from "../format.js";
 import { badge, card, detail, facts, link, moment, rangeTabs, showStatus, table, tile, usage } from "../widgets.js";
 import { showCharts } from "./charts.js";
 import { showOutages } from "./outages.js";
@@ -51,7 +51,7 @@ function showCanary(canary) {
 }
 
 function showLinks({ route, links }) {
-  const ratio = key => it => (it.is_measured ? score(it[key]) : h("span.dim", "unmeasured"));
+  const ratio = key => it => (explainNoScore(it) ? h("span.dim", explainNoScore(it)) : score(it[key]));
   return card("Links from the nodes", route && `in the last minutes, for the route ${route}`, table(links, it => it.from, [
     ["Node", it => it.from, "name"],
     ["State", it => (it.is_stale ? badge("no news") : badge(it.fault || it.state, it.tone || undefined))],

@@ -37,14 +37,16 @@ export function show({ cluster, query, data }) {
 const showName = ({ hop, label }) => (hop.startsWith("host:") ? link(label, "provider", { name: hop.slice(5) }) : label);
 
 function showReliability(hop) {
+  if (hop.is_closed) return h("span.dim", "takes no mail");
   if (!hop.is_measured) return h("span.dim", "unmeasured");
   return [percent(hop.reliability), detail(`connects ${percent(hop.availability)}`)];
 }
 
 const showArrival = hop => ("arrival_s" in hop ? duration(hop.arrival_s) : h("span.dim", "unmeasured"));
 
-function describeChoice({ label, state }) {
+function describeChoice({ label, state }, route) {
   if (["refusing", "hanging"].includes(state)) return `The next message tests ${label}, which is ${state}. It waits if that fails.`;
+  if (route.is_stopped) return `No provider takes mail now, so the next message goes to ${label} only as a test.`;
   return `The next message goes to ${label}.`;
 }
 
@@ -68,5 +70,5 @@ function showRoute(node, route) {
       ["Answers in", hop => ("latency_s" in hop ? latency(hop.latency_s) : h("span.dim", "unmeasured")), "number"],
       ["Connections", hop => `${hop.inflight} of ${hop.window}`, "number"],
     ], "This route has no next hop."),
-    h("footer", chosen ? describeChoice(chosen) : `New mail would wait: ${route.rule}.`));
+    h("footer", chosen ? describeChoice(chosen, route) : `New mail would wait: ${route.rule}.`));
 }

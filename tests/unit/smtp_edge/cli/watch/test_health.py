@@ -124,6 +124,7 @@ def test_mail_without_a_way_out_is_critical(well: Served) -> None:
     code, line = check(well)
     assert code == 2
     assert BOTH_DOWN in line
+    assert show(well, "status").count("no way out") == 1
 
 
 def test_causes_that_the_status_line_has_no_room_for_follow_in_full_with_their_next_step(well: Served) -> None:
