@@ -43,14 +43,14 @@ def run_examples(pytester, cluster_file):
 
 @pytest.mark.slow
 def test_the_examples_of_the_documentation_pass(pytester):
-    run_examples(pytester, CLUSTER_FILE).assert_outcomes(passed=5)
+    run_examples(pytester, CLUSTER_FILE).assert_outcomes(passed=6)
 
 
 @pytest.mark.release
 def test_every_example_fails_without_failover(pytester):
     pytester.makeconftest(WITHOUT_FAILOVER)
     result = run_examples(pytester, CLUSTER_FILE.replace('["main", "second"]', '["main"]'))
-    result.assert_outcomes(failed=5)
+    result.assert_outcomes(failed=6)
     errors = re.findall(r"(?m)^test_example_\d.py:\d+: (\w+)$", result.stdout.str())
     assert errors == ["TimeoutError"] * 2 + ["AssertionError"] * 4
     result.stdout.fnmatch_lines(["*smtp_cluster: timeline*", "* s  main hangs at rcpt", "*log of mx1*", "*node.ready*"])
