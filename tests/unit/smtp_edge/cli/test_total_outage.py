@@ -8,6 +8,7 @@ from router.decision import HopState
 from smtp_edge.admin.wording import CLOSED_STATES
 from smtp_edge.cli.watch.cluster import show_nodes
 from smtp_edge.cli.watch.routing import show_routes
+from smtp_edge.cli.watch.status_text import show_status
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -34,3 +35,23 @@ def test_a_dead_node_neither_sees_nor_is_seen() -> None:
     lines = show_nodes(pb.ListNodesResponse(nodes=nodes)).splitlines()
     assert [line.split("  ")[-1].strip() for line in lines[:3]] == ["seen by", "b", "nobody"]
     assert "c: lost by a, b" in lines
+
+
+def test_status_says_the_effect_once_and_then_each_cause() -> None:
+    answer = pb.GetStatusResponse(has_findings=True)
+    for name in "ab":
+        answer.findings.add(
+            cause="exit-down",
+            subject=name,
+            level="critical",
+            text=f"{name} is down",
+            routes=["default"],
+            waiting=8,
+            since="2026-03-01T12:00:00Z",
+        )
+    lines = [line for line in show_status(answer).splitlines() if "smtpmesh docs" not in line]
+    assert lines[-3:] == [
+        "problem    no way out for default (8 waiting)",
+        "cause      a is down",
+        "cause      b is down",
+    ]
