@@ -60,7 +60,7 @@ def describe_harm(outage: pb.Outage, others: Iterable[pb.Outage] = ()) -> str:
     """Say in a few words what happened to mail. The outage must have its counts. `others` are listed with it."""
     harms = ["earlier mail may be lost"] if rate_harm(outage) is Harm.ENDANGERED else []
     if outage.waiting_max:
-        harms.append(f"mail stopped: {_describe_waiting(outage)} waited")
+        harms.append(f"mail stopped: {_describe_waiting(outage)}")
     if harms:
         return "; ".join(harms)
     if _was_late(outage):
@@ -78,7 +78,7 @@ def _describe_waiting(outage: pb.Outage) -> str:
     """Say how much mail waited. Each node counts its own peak, so mail that moved between nodes may count twice."""
     count = count_deliveries(outage.waiting_max)
     may_count_twice = len(outage.seen_by) > 1 and outage.waiting_max > 1
-    return f"up to about {count}" if may_count_twice else f"{count} or more"
+    return f"the nodes' peak queues add up to {count}" if may_count_twice else f"{count} or more waited"
 
 
 def _has_stopped_during(other: pb.Outage, outage: pb.Outage) -> bool:

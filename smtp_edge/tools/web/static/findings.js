@@ -54,7 +54,9 @@ function showStop(stop, findings) {
 
 function nameCause(group) {
   const subjects = names(group.map(finding => finding.subject).filter(Boolean));
-  return `${sentence(group[0].cause.replace(/^exit-/, "provider-").replaceAll("-", " "))}${subjects && `: ${subjects}`}`;
+  const [{ cause, level }] = group;
+  if (cause === "quota" && level === "critical") return `Provider out of quota: ${subjects}`;
+  return `${sentence(cause.replace(/^exit-/, "provider-").replaceAll("-", " "))}${subjects && `: ${subjects}`}`;
 }
 
 function showGroup(group, effects) {

@@ -205,8 +205,8 @@ def test_each_outage_during_a_stop_says_that_mail_stopped():
     outages = outage_words.sort_by_harm(merge_watchers(a=seen, b=seen).outages)
     assert outages[0].subject == "host:spare"
     assert [outage_words.describe_harm(outage, outages) for outage in outages] == [
-        "mail stopped: up to about 8 deliveries waited",
-        "mail stopped: up to about 8 deliveries waited",
+        "mail stopped: the nodes' peak queues add up to 8 deliveries",
+        "mail stopped: the nodes' peak queues add up to 8 deliveries",
         "another outage stopped mail",
         "no mail delivered meanwhile",
     ]
