@@ -66,7 +66,7 @@ def describe_harm(outage: pb.Outage, others: Iterable[pb.Outage] = ()) -> str:
     if _was_late(outage):
         return "the provider delivered late"
     if any(_has_stopped_during(other, outage) for other in others):
-        return "another outage stopped mail"
+        return "mail stopped for another cause"
     if late := _count_late(outage):
         return f"mail was late: {count_of(late, 'recipient')} waited over {bound(DELAY_BOUNDS_S[HURT_BUCKET - 1])}"
     if not outage.subject:
@@ -121,7 +121,7 @@ def describe_length(outage: pb.Outage) -> str:
     """Return the time that failures prove, which is also what the availability counts."""
     proven_s = outage.out_s - outage.untested_s
     length = format_length(proven_s) if proven_s >= 1 else "a moment"
-    is_end_unknown = outage.untested_s > UNTESTED_MIN_S or not (outage.ended or outage.ongoing)
+    is_end_unknown = outage.untested_s > UNTESTED_MIN_S or outage.ongoing or not outage.ended
     if outage.began_earlier or is_end_unknown:
         length = f"at least {length}"
     return f"{length} in all, {outage.times} times" if outage.times > 1 else length

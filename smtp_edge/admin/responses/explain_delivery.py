@@ -386,7 +386,7 @@ def _explain_next(history: MessageHistory, delivery: QueuedDelivery, context: De
         else "; then it expires and is returned to the sender"
     )
     sooner = ", or as soon as a next hop of its route recovers" if context.decision is not None else ""
-    return f"attempt {delivery.attempts + 1} {when}{sooner}{after}"
+    return f"retry {when}{sooner}{after}"
 
 
 def _describe_due_time(delivery: QueuedDelivery, at: datetime) -> str:

@@ -43,7 +43,7 @@ class Words(NamedTuple):
     step: str
 
 
-_FIX_ACCOUNT = f"Fix the account or login as the reply says, and then test it: {TEST_HOST}"
+_FIX_ACCOUNT = f"Fix the account or login as the reply says, reload, and test it: {TEST_HOST}"
 _ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"
 _START_NODE = (
     "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "
@@ -64,7 +64,10 @@ WORDS: Mapping[str, Words] = {
     Cause.RUN_OF_REFUSALS: Words("{} refuses several messages", _FIX_ACCOUNT),
     Cause.CANARY_LATE: Words("{} delivers late", "Check the provider's status page. To see its delay: smtpmesh routes"),
     Cause.EXIT_LISTED: Words("{} is on a blocklist", "Tell the provider. To see what has bounced: smtpmesh report"),
-    Cause.QUOTA: Words("the quota of {} runs out", "Raise the quota, or look for a runaway sender: smtpmesh report"),
+    Cause.QUOTA: Words(
+        "the quota of {} runs out",
+        "Raise the quota at the provider and in its limits, or look for a runaway sender: smtpmesh report",
+    ),
     Cause.MAIL_WAITS: Words("mail of {} waits", "See what it waits for: smtpmesh queue"),
     Cause.MAIL_REFUSED: Words("refused mail waits", "See the replies: smtpmesh queue"),
     Cause.NODE_UNREACHABLE: Words("node {} is unreachable", _START_NODE),

@@ -61,7 +61,7 @@ def convert_timeline(outage_logs: OutageLogs, since_s: float, until_s: float) ->
 
 
 def _describe_gaps(item: pb.Availability) -> str:
-    parts = [f"out for {outage_words.format_length(item.unavailable_s)}"] if item.unavailable_s else []
+    parts = [f"out for at least {outage_words.format_length(item.unavailable_s)}"] if item.unavailable_s else []
     if item.unknown_s > UNKNOWN_MIN_S:
         parts.append(f"unknown for {outage_words.format_length(item.unknown_s)}")
     return ", ".join(parts)

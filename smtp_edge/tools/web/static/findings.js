@@ -76,7 +76,7 @@ function showGroup(group, effects) {
     group.map(finding => h("div", prose(finding.reason))),
     [...new Set(group.flatMap(finding => finding.advice))].map(hint => h("div", prose(hint))),
     detail([
-      since && ["Since ", moment(since), ` (${duration(-secondsUntil(since))}). `],
+      since && ["Reported since ", moment(since), ` (${duration(-secondsUntil(since))}). `],
       nodes.some(node => node !== subject) && `Seen by ${names(nodes)}.`,
     ]),
     links.size > 0 && h("div.links", [...links.values()]),

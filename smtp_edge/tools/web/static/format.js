@@ -14,7 +14,7 @@ export const score = share => `${Math.round(100 * share)}%`;
 export function explainNoScore(link) {
   if (link.is_stale) return "no news";
   if (link.fault) return "takes no mail";
-  return link.is_measured ? "" : "unmeasured";
+  return link.is_measured ? "" : "few samples";
 }
 
 export const latency = seconds => (seconds < 1 ? `${Math.round(1000 * seconds)} ms` : `${number(seconds)} s`);

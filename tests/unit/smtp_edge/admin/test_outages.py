@@ -45,7 +45,7 @@ def merge(*nodes):
         (["....."], [], (40, 0, 0)),
         ([".xxx..", "..xx..", "..xxx."], ["was down for 40 s"], (10, 40, 0)),
         ([".xx..", "....."], ["was down for 20 s"], (40, 0, 0)),
-        (["..xxx"], ["has been down for 20 s"], (20, 20, 0)),
+        (["..xxx"], ["has been down for at least 20 s"], (20, 20, 0)),
         (["." + "x" * 360 + "."], ["was down for 1 h 0 min"], (10, 3600, 0)),
         (["x.." * 300], ["was down for 50 min 0 s in all, 300 times"], (5990, 3000, 0)),
         (["x" + "." * 40 + "xx."], ["was down for 20 s", "was down for 10 s"], (400, 30, 0)),
@@ -207,7 +207,7 @@ def test_each_outage_during_a_stop_says_that_mail_stopped():
     assert [outage_words.describe_harm(outage, outages) for outage in outages] == [
         "mail stopped: the nodes' peak queues add up to 8 deliveries",
         "mail stopped: the nodes' peak queues add up to 8 deliveries",
-        "another outage stopped mail",
+        "mail stopped for another cause",
         "no mail delivered meanwhile",
     ]
 

@@ -38,7 +38,7 @@ const showName = ({ hop, label }) => (hop.startsWith("host:") ? link(label, "pro
 
 function showReliability(hop) {
   if (hop.is_closed) return h("span.dim", "takes no mail");
-  if (!hop.is_measured) return h("span.dim", "unmeasured");
+  if (!hop.is_measured) return h("span.dim", "few samples");
   return [percent(hop.reliability), detail(`connects ${percent(hop.availability)}`)];
 }
 
