@@ -264,7 +264,9 @@ def _digest(path: Path) -> str:
     try:
         for item in paths:
             if item.is_file():
-                digest.update(item.name.encode("utf-8", "surrogateescape") + item.read_bytes())
+                digest.update(item.name.encode("utf-8", "surrogateescape"))
+                with item.open("rb") as file:  # a table can be large
+                    digest.update(hashlib.file_digest(file, "sha256").digest())
     except OSError:
         return ""
     return digest.hexdigest()
