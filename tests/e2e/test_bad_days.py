@@ -15,7 +15,7 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from tests.closed_port import closed_port
 from tests.support.processes.one_relay import send
 from tests.support.processes.operator_commands import smtpmesh
-from tests.support.processes.scene import admin_calls, wait_members, wait_no_way, wait_until
+from tests.support.processes.scene import admin_calls, events, wait_members, wait_no_way, wait_until
 from tests.support.servers.keeper import Keeper
 
 DESCRIPTORS = 400
@@ -117,6 +117,15 @@ def test_mail_that_no_host_takes_is_critical_until_it_moves(folder: Path) -> Non
         assert smtpmesh(relay, "reload").returncode == 0
         wait_until(lambda: len(keeper.messages) == 3, 60, "all mail arrives")
         wait_until(lambda: smtpmesh(relay, "health").returncode == 0, 30, "all is well")
+
+
+def test_a_node_that_stops_logs_the_mail_that_it_leaves(folder: Path) -> None:
+    with Cluster(folder, relays=("A",), hosts=(), external={"k": closed_port()}) as cluster:
+        relay = cluster.relays["relay A"]
+        cluster.start()
+        assert [send(relay, MAIL % number)[0] for number in range(3)] == [250] * 3
+        relay.server.stop()
+        assert [(line["waiting"], line["held"]) for line in events(relay.server.log, "node.stopped")] == [(3, 0)]
 
 
 def test_a_node_that_delivers_to_a_sink_can_be_reloaded(folder: Path) -> None:

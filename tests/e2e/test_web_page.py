@@ -260,7 +260,9 @@ def test_the_keyboard_selects_a_link_of_the_graph_and_no_labels_overlap(page: Pa
     label = show(page, "overview").get_by_role("button", name="mx2 to mx3")
     press(page, label)
     panel = page.get_by_role("region", name="Selected link")
-    expect(panel).to_contain_text(re.compile(r"mx2 → mx3.*Connects(\d+%|few samples).*Reliability.*Length\d.*news\d+ s"))
+    expect(panel).to_contain_text(
+        re.compile(r"mx2 → mx3.*Connects(\d+%|few samples).*Reliability.*Length\d.*news\d+ s")
+    )
     for width in (360, 1280):
         page.set_viewport_size({"width": width, "height": 720})
         assert list_overlaps(page) == []

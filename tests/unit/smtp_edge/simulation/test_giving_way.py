@@ -4,6 +4,8 @@ import pytest
 
 from router.decision import Hop, RouteQuery
 from router.explain.whatif import Hypothesis
+from smtp_edge.admin.calls.table import Calls
+from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.support.parts.samples import BLOCKED
 
 pytestmark = pytest.mark.slow
@@ -31,6 +33,8 @@ def test_a_late_host_keeps_only_bulk_mail_and_returns_without_advice_to_resend(m
     assert (mesh.late, mesh.delivered > 20) == (0, True)
     (row,) = (it for it in relay.engine.row("default", relay.now()).decision.candidates if it.hop == MAIN)
     assert (row.state, row.verdict, int(row.arrival_s)) == ("late", "outranked", delay_s)
+    listed = mesh._runner.run(relay.call(lambda node: Calls(node).answer("ListLinks", pb.ListLinksRequest())))
+    assert {link.hop: link.condition for link in listed.links} == {MAIN.id: "late", SPARE.id: "up"}
     graph = relay.engine.graph("default", relay.now())
     assert graph.nodes[MAIN.id]["yields"]
     assert graph.edges[graph.graph["source"], MAIN.id]["arrival_s"] == row.arrival_s
