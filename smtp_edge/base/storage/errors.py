@@ -39,6 +39,10 @@ class StoreUncopied(StoreDoubt):
     """A message was stored and stays in the queue, but did not get the second copy that it requires."""
 
 
+class DamagedMessage(StoreError):
+    """The store works, but the records of one message cannot be read."""
+
+
 class NextHopRefusal(StoreError):
     """The next hop refuses the message while its client waits: the client gets the refusal and keeps the message."""
 
