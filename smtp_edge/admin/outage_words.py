@@ -66,7 +66,7 @@ def describe_harm(outage: pb.Outage, others: Iterable[pb.Outage] = ()) -> str:
     if _was_late(outage):
         return "the provider delivered late"
     if any(_has_stopped_during(other, outage) for other in others):
-        return "mail stopped for another cause"
+        return "not the reason why mail stopped"
     if late := _count_late(outage):
         return f"mail was late: {count_of(late, 'recipient')} waited over {bound(DELAY_BOUNDS_S[HURT_BUCKET - 1])}"
     if not outage.subject:

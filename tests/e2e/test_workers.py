@@ -201,7 +201,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
     assert [is_serving(admin, CALL_MAX_S) for admin in relay.admins] == [False, False]
     health = smtpmesh(relay, "health")
     assert health.returncode == 0
-    assert re.findall(r"note draining \((.*)\) since", health.stdout) == ["relay-a"]
+    assert re.findall(r"note draining \((.*)\) reported since", health.stdout) == ["relay-a"]
     assert smtpmesh(relay, "node", "undrain").stdout.splitlines() == [
         "relay-a-1 accepts mail again",
         "relay-a-2 accepts mail again",

@@ -149,7 +149,9 @@ def test_every_cause_is_the_same_in_health_status_the_console_the_metrics_and_th
             labelled = re.findall(r'smtpmesh_finding\{cause="(.*)",level="(.*)",subject="(.*)"\} 1', metrics)
             views = {
                 "health": identify(health["findings"] + health["noted"]),
-                "status": [(c, s, level) for level, c, s in re.findall(r"(\w+) ([a-z-]+) \((.*)\) since ", status)],
+                "status": [
+                    (c, s, level) for level, c, s in re.findall(r"(\w+) ([a-z-]+) \((.*)\) reported since ", status)
+                ],
                 "console": identify(page["findings"]),
                 "metrics": [(cause, subject, level) for cause, level, subject in labelled],
                 "log": [(it["cause"], it["subject"], it["severity"]) for it in lines if it["event"] == "finding.began"],

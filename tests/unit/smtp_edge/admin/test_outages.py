@@ -207,7 +207,7 @@ def test_each_outage_during_a_stop_says_that_mail_stopped():
     assert [outage_words.describe_harm(outage, outages) for outage in outages] == [
         "mail stopped: the nodes' peak queues add up to 8 deliveries",
         "mail stopped: the nodes' peak queues add up to 8 deliveries",
-        "mail stopped for another cause",
+        "not the reason why mail stopped",
         "no mail delivered meanwhile",
     ]
 
