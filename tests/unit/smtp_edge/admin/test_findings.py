@@ -306,3 +306,9 @@ def test_the_text_of_an_idle_or_busy_worker_is_true_for_its_machine(facts: dict[
     members = [Member("a-1", MemberState.SELF, machine="a")]
     (finding,) = judge(HealthInputs(name="a-1", members=members, scarce="900 undelivered messages", **facts))
     assert (finding.subject, finding.text[: len(text)]) == ("a", text)
+
+
+def test_refused_mail_is_not_blamed_on_one_of_two_hosts_by_chance() -> None:
+    refusing = [Finding(Cause.SENDER_REFUSED, name, WARNING, "refuses a sender") for name in "ab"]
+    findings = judge(HealthInputs(name=NODE, problems=[*refusing, REFUSED_MAIL]))
+    assert {finding.subject: finding.level for finding in findings} == {"": CRITICAL, "a": WARNING, "b": WARNING}
