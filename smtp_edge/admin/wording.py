@@ -42,7 +42,7 @@ RULES = {
     "it stays with the exit that refused it": "it stays with the smart host that refused it",
     "hold: no room": "the nodes on its paths have as much mail as they can soon pass on",
     "hold: no path": "no next hop can take it now",
-    "hold: the quota of its hosts is used up": "no host that works has any quota left",
+    "hold: the quota of its hosts is used up": "no host that works has enough quota left",
     "hold: no slot": "all its next hops are busy",
     "hold: backing off": "its next hops have just failed, and are tried again after a pause",
     "hold: no gain": "no other node would deliver it sooner",

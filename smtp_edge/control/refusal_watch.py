@@ -161,4 +161,4 @@ def advise(streak: Streak) -> str:
     if last is None or last.reading.about is not About.UNKNOWN:
         return ""
     entry = suggest_entry(last.reply)
-    return entry and f"# Add this to node.toml, choose what the reply is about, and run `smtpmesh reload`:\n{entry}"
+    return entry and f"# Choose what the reply is about, add this to the configuration, and apply or reload:\n{entry}"

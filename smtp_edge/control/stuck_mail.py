@@ -33,7 +33,7 @@ CAUSES = {
     Stuck.FAILURES: (Cause.REPEATED_FAILURES, "held after repeated failures (`smtpmesh queue --state held`)"),
     Stuck.POLICY: (Cause.ROUTE_POLICY, "wait because of the policy of their first route"),
     Stuck.NO_EXIT: (Cause.NO_CAPABLE_EXIT, "cannot reach a host that takes them"),
-    Stuck.EXITS_REFUSE: (Cause.MAIL_REFUSED, "wait because every smart host refuses them"),
+    Stuck.EXITS_REFUSE: (Cause.MAIL_REFUSED, "wait because every host that they may use refuses them"),
     Stuck.REFUSED: (Cause.MAIL_REFUSED, "wait although they were refused with 5xx"),
     Stuck.ADDRESS_BLOCKED: (Cause.MAIL_REFUSED, "wait because MX hosts refuse this node's address"),
     Stuck.NAMED_HOPS_OUT: (Cause.NAMED_HOSTS_OUT, "wait for the hosts that a route sink or table has named"),

@@ -276,5 +276,5 @@ def test_one_slow_search_of_a_small_queue_does_not_hide_stuck_mail(mesh: Mesh, m
     send(mesh, 1)
     mesh.run(4)
     stuck = [it.text for it in mesh.relays["a"].node.problems.current() if it.critical]
-    assert "1 wait because every smart host refuses them" in " ".join(stuck)
+    assert "1 wait because every host that they may use refuses them" in " ".join(stuck)
     assert "True provider refuses mail" in problems(mesh)  # the finding of the cause stands for the stuck mail
