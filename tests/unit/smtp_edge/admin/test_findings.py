@@ -311,4 +311,4 @@ def test_the_text_of_an_idle_or_busy_worker_is_true_for_its_machine(facts: dict[
 def test_refused_mail_is_not_blamed_on_one_of_two_hosts_by_chance() -> None:
     refusing = [Finding(Cause.SENDER_REFUSED, name, WARNING, "refuses a sender") for name in "ab"]
     findings = judge(HealthInputs(name=NODE, problems=[*refusing, REFUSED_MAIL]))
-    assert {finding.subject: finding.level for finding in findings} == {"": CRITICAL, "a": WARNING, "b": WARNING}
+    assert {finding.subject: finding.level for finding in findings} == {NODE: CRITICAL, "a": WARNING, "b": WARNING}
