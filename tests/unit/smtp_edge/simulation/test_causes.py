@@ -127,7 +127,7 @@ def test_a_hang_lasts_while_its_mail_hangs(mesh, stage):
     mesh.run(100)
     outage = read_outage(mesh)
     assert "recovered" not in outage_words.describe_reason(outage)
-    assert outage_words.describe_length(outage).startswith("1 min")
+    assert outage_words.describe_length(outage).startswith("at least 1 min")
     assert outage.waiting_max == 1
     assert {need.hop: need.need for need in explain_last(mesh).needs}["host:main"].startswith("to answer: ")
 
