@@ -130,17 +130,19 @@ class OutageMonitor:
     def _add_waiting(self, seen: dict[Topic, Sight]) -> dict[Topic, Sight]:
         """Add to each fault the mail that has no way out because of it."""
         stops = {finding.subject: finding for finding in self._findings() if _stops_mail(finding)}
+        stopped = {route for stop in stops.values() for route in stop.routes}
         for topic, sight in seen.items():
             if topic.kind == Kind.WATCHED:
                 continue
             waiting = 0
-            routes: Collection[str] = ()
+            routes: set[str] = set()
             if stop := stops.get(topic.subject.partition(":")[2]):
                 waiting = stop.waiting
-                routes = stop.routes
+                routes = set(stop.routes)
             elif sight.state in STOPPED_AFTER_S and not sight.own_s:
-                routes = [route for route in sight.routes if self._is_closed(route)]
-                waiting = self._count_older(routes, STOPPED_AFTER_S[sight.state])
+                routes = {route for route in sight.routes if self._is_closed(route)}
+                waiting = self._count_older(routes & stopped, 0)
+                waiting += self._count_older(routes - stopped, STOPPED_AFTER_S[sight.state])
             if routes:
                 waiting += self._count_elsewhere(topic.subject, routes)
             seen[topic] = sight._replace(waiting=waiting)

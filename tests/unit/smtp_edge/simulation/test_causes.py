@@ -27,10 +27,11 @@ def test_the_history_has_one_line_for_a_host_that_stays_dead(mesh):
     assert ask_for(mesh, "Why", queue_id=last.queue_id).deliveries[0].late == last.cause
 
 
-def read_outage(mesh):
+def read_outage(mesh, host="main"):
     until_s = mesh.relays["a"].node.context.clock().timestamp()
     outage_logs = [NodeAnswer(name, ask_for(mesh, "ListSightings", name, until_unix_s=until_s)) for name in mesh.relays]
-    (outage,) = (item for item in merge_sightings(outage_logs, 0, until_s).outages if item.subject == "host:main")
+    outages = merge_sightings(outage_logs, 0, until_s).outages
+    (outage,) = (item for item in outages if item.subject == f"host:{host}")
     return outage
 
 
@@ -159,3 +160,15 @@ def test_the_last_report_of_a_dead_node_is_no_cause(mesh):
     mesh.send("a", ["bob@shop.example"], at=60)
     mesh.run(70)
     assert ask_for(mesh, "GetQueue").deliveries[-1].cause == "main is at node b, which cannot be reached"
+
+
+@pytest.mark.slow
+def test_a_hang_beside_a_dead_host_stops_mail_at_the_same_time(mesh):
+    mesh.host("main")
+    mesh.host("spare")
+    mesh.relay("a", exits=["main", "spare"])
+    mesh.hang("main", "rcpt")
+    mesh.kill("spare", at=0)
+    mesh.load("a", 2, since=3, until=7, even=True)
+    mesh.run(60)
+    assert read_outage(mesh).stopped_unix_s == read_outage(mesh, "spare").stopped_unix_s != []
