@@ -79,6 +79,15 @@ class Limit:
         slot = self.slot(wall)
         return range(slot, slot + 2) if self.calendar else range(slot - SLOTS, slot + SLOTS)
 
+    def compute_expiry(self, slot: int) -> datetime:
+        """Return the time at which the messages of a time slot stop counting."""
+        if not self.calendar:
+            return datetime.fromtimestamp((slot + SLOTS + 1) * self.period_s / SLOTS, UTC)
+        if self.period_s < UNITS_S["month"]:
+            return datetime.fromtimestamp((slot + 1) * self.period_s, UTC)
+        year, month = divmod(slot, 12)
+        return datetime(year, month + 1, 1, tzinfo=UTC)
+
 
 class Demand(NamedTuple):
     """What a delivery asks of the limits of a next hop."""

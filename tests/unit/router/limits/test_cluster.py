@@ -34,7 +34,7 @@ def test_a_full_host_is_left_for_the_backup_until_it_has_room() -> None:
         succeed(engine, A, now=1.0)
     assert pick_hop(engine, RouteQuery(CLASS), now=2.0) == B
     reasons = {item.hop: item.reason for item in engine.decide(RouteQuery(CLASS), now=2.0).candidates}
-    assert reasons[A] == "its quota of 2/hour is used up; 2 of 2/hour used"
+    assert reasons[A] == "its quota of 2/hour is used up; 2 of 2/hour used, room again by 1970-01-01 01:01:00 UTC"
     assert not engine.on_timer(now=3599.0).recovered
     assert engine.on_timer(now=3661.0).recovered == (A,)
     assert pick_hop(engine, RouteQuery(CLASS), now=3661.0) == A

@@ -209,3 +209,17 @@ def test_relays_that_appear_one_by_one_without_reports_leave_this_one_its_share(
     for count in range(1, 8):
         quota.merge_reports(dict.fromkeys("bcdefgh"[:count]), gone=(), wall=START)
     assert [quota.is_used_up(cost) for cost in (10, 11)] == [False, True]
+
+
+@pytest.mark.parametrize("days", [0, 40, 70], ids=["October", "November", "December"])
+@pytest.mark.parametrize("period", ["day", "90 minutes", "calendar day", "calendar month"])
+def test_a_quota_has_room_again_at_the_time_that_it_names(period, days):
+    quota = Quota("key", parse_limit(f"2/{period}"), "a")
+    for number in range(3):  # one too many, as after the limit was lowered
+        assert (quota.find_renewal() is None) == (number < 2)
+        quota.end(1, START + days * DAY_S + 2000 * number, sent=True)
+    renewal_s = quota.find_renewal().timestamp()
+    quota.advance(renewal_s - 1)
+    assert quota.is_used_up()
+    quota.advance(renewal_s)
+    assert not quota.is_used_up()
