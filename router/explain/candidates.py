@@ -190,9 +190,12 @@ def add_condition(candidate: Candidate, condition: Condition, class_id: str, now
     reason = candidate.reason
     if condition.fault is not None and condition.fault.streak is not None:
         lasted_s = now - condition.fault.streak.since
-        if condition.fault.proof.class_id != DIRECT_CLASSES:
-            class_id = condition.fault.proof.class_id
-        reason = f"refuses mail of route {name_route(class_id)} for {lasted_s:.0f} s: {condition.reason}"
+        seen_in = condition.fault.proof.class_id
+        if seen_in in (class_id, DIRECT_CLASSES):
+            mail = f"mail of route {name_route(class_id)}"
+        else:
+            mail = f"mail (seen on route {name_route(seen_in)})"
+        reason = f"refuses {mail} for {lasted_s:.0f} s: {condition.reason}"
     elif condition.state is HopState.HANGING and candidate.verdict is not CandidateVerdict.EDGE_DOWN:
         reason = f"{reason}; {condition.reason}"
     elif condition.state is HopState.REFUSING and candidate.state in WORKING_STATES:
