@@ -41,6 +41,8 @@ class Words(NamedTuple):
 
     headline: str
     step: str
+    refers_to_health: bool = False
+    """True if the step is to read `health`, which therefore does not repeat it."""
 
 
 _FIX_ACCOUNT = f"Fix the account or login as the reply says, reload, and test it: {TEST_HOST}"
@@ -54,12 +56,16 @@ WORDS: Mapping[str, Words] = {
     Cause.EXIT_HANGS: Words("{} does not answer", _ASK_PROVIDER),
     Cause.EXIT_HARMS: Words("{} delays or doubles mail", _ASK_PROVIDER),
     Cause.EXIT_REFUSING: Words("{} refuses mail", _FIX_ACCOUNT),
-    Cause.EXIT_SET_ASIDE: Words("{} does not deliver", f"Ask the provider. To find the mail in doubt: {HEALTH}"),
+    Cause.EXIT_SET_ASIDE: Words(
+        "{} does not deliver", f"Ask the provider. To find the mail in doubt: {HEALTH}", refers_to_health=True
+    ),
     Cause.PARTIAL_FAILOVER: Words(
         "{} refuses a part of the mail",
         "Fix what the reply names at the provider. To see how much mail each provider takes: smtpmesh report",
     ),
-    Cause.SENDER_REFUSED: Words("{} refuses a sender", f"Authorise the sender there. To see its address: {HEALTH}"),
+    Cause.SENDER_REFUSED: Words(
+        "{} refuses a sender", f"Authorise the sender there. To see its address: {HEALTH}", refers_to_health=True
+    ),
     Cause.DOMAIN_REFUSED: Words("{} refuses a domain", _FIX_ACCOUNT),
     Cause.RUN_OF_REFUSALS: Words("{} refuses several messages", _FIX_ACCOUNT),
     Cause.CANARY_LATE: Words("{} delivers late", "Check the provider's status page. To see its delay: smtpmesh routes"),
@@ -126,8 +132,7 @@ def write_test(node: str, outlook: str) -> Notice:
 
 def find_step(cause: str, subject: str) -> str:
     """Return the next step for a reader of `health`. It is empty if notices only refer to that command."""
-    step = _write_step(cause, subject)
-    return "" if HEALTH in step else step
+    return "" if _get_words(cause).refers_to_health else _write_step(cause, subject)
 
 
 def _write_step(cause: str, subject: str) -> str:
@@ -141,7 +146,7 @@ def _label(news: News) -> str:
 
 
 def _get_words(cause: str) -> Words:
-    return WORDS.get(cause, Words(f"{cause} ({{}})", HEALTH))
+    return WORDS.get(cause, Words(f"{cause} ({{}})", HEALTH, refers_to_health=True))
 
 
 def _write_headline(sighting: Sighting) -> str:
