@@ -74,6 +74,7 @@ def _convert_outage(outage: pb.Outage) -> Json:
         "proven_until": outage.until_unix_s - outage.untested_s,
         "parts": _list_parts(outage),
         "has_hung": any(fault.state == HopState.HANGING for fault in outage.faults),
+        "has_stopped_mail": bool(outage.waiting_max),
         "link_from": ", ".join(outage.seen_by) if outage.kind == LINK else "",
         "summary": outage_words.summarise(outage),
         "ongoing": outage.ongoing,

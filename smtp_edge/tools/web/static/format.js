@@ -13,7 +13,7 @@ export const score = share => `${Math.round(100 * share)}%`;
 /** Say why the scores of a link are not shown, or return "". Those from before a fault would contradict its state. */
 export function explainNoScore(link) {
   if (link.is_stale) return "no news";
-  if (link.fault) return "takes no mail";
+  if (link.fault || link.is_closed) return "takes no mail";
   return link.is_measured ? "" : "few samples";
 }
 

@@ -99,7 +99,7 @@ function showMember({ name, status, clients_mps: mps }, waiting, links, memory) 
 }
 
 function showLabel(link, memory) {
-  const scores = link.is_measured ? `${score(link.availability)} · ${score(link.reliability)}` : "few samples";
+  const scores = explainNoScore(link) || `${score(link.availability)} · ${score(link.reliability)}`;
   const words = link.fault || (link.is_stale ? "no news" : ["standby", "late"].includes(link.state) && link.state);
   const rate = link.mps > 0 ? `${number(link.mps)}/s` : "";
   return button(

@@ -11,8 +11,8 @@ const LOOKS = {
   unknown: "unknown",
 };
 
-export const lookOf = ({ harm, link_from: from, kind }) =>
-  (harm === "stopped" ? "stopped" : from ? "link" : { info: "ordered", dim: "unknown" }[kind] ?? "failed");
+export const lookOf = ({ has_stopped_mail: hasStopped, link_from: from, kind }) =>
+  (hasStopped ? "stopped" : from ? "link" : { info: "ordered", dim: "unknown" }[kind] ?? "failed");
 
 /** Return the periods of an outage in which it stopped mail. The times between its faults are left out. */
 function listStops({ parts, stopped }) {
@@ -33,7 +33,7 @@ export function showTimeline({ bars, outages, until }, select) {
   };
   const mark = it => h("g", { onclick: () => select(it) },
     h("title", `${time(it.at)}: ${sentence(it.summary)}; ${it.effect}`),
-    it.parts.map(part => h("rect", { class: lookOf({ ...it, harm: "" }), ...place(...part, MARK_MIN) })),
+    it.parts.map(part => h("rect", { class: lookOf({ ...it, has_stopped_mail: false }), ...place(...part, MARK_MIN) })),
     listStops(it).map(part => h("rect.stopped", place(...part, MARK_MIN))));
   const row = bar => {
     const own = outages.filter(it => it.name === bar.name && it.is_provider === bar.is_provider);

@@ -10,6 +10,8 @@ export const title = "Outages";
 export const refreshSeconds = () => 10;
 export const load = query => get("outages", query);
 
+export const AVAILABILITY_NOTE = "availability omits unknown time, such as that since a refusing provider's last test";
+
 const bindUnits = text => text.replace(/(\d) (?=(s|min|h|d)\b)/g, "$1\u00a0");
 
 export function show({ query, data }) {
@@ -17,7 +19,7 @@ export function show({ query, data }) {
     rangeTabs("outages", query),
     data && showTimeline(data, unfold),
     data && showOutages(data.outages, data.omitted),
-    data && card("Availability of providers", "of the time in which their state was known",
+    data && card("Availability of providers", AVAILABILITY_NOTE,
       table(data.availability, row => row.name, [
         ["Provider", row => providerLink(row.name), "name"],
         ["Last day", row => showAvailability(row.day)],
@@ -40,7 +42,7 @@ function nameSubject({ name, is_provider: isProvider, link_from: from }, showPro
 }
 
 export const showSummary = it =>
-  h("span.swatch.summary", { class: it.kind }, h("b", nameSubject(it, providerLink)), ` ${bindUnits(it.text)}`);
+  h("span.swatch.summary.look", { class: lookOf(it) }, h("b", nameSubject(it, providerLink)), ` ${bindUnits(it.text)}`);
 
 export function showOutages(outages, omitted) {
   const order = `the worst for mail first${omitted ? `, without the shortest ${count(omitted, "outage")}` : ""}`;

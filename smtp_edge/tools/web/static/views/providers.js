@@ -3,7 +3,7 @@
 import { getAll } from "../api.js";
 import { number } from "../format.js";
 import { card, detail, meter, providerLink, showStatus, table } from "../widgets.js";
-import { showAvailability } from "./outages.js";
+import { AVAILABILITY_NOTE, showAvailability } from "./outages.js";
 
 export const title = "Providers";
 export const refreshSeconds = () => 30;
@@ -30,7 +30,7 @@ export function show({ cluster, data }) {
     meter(row.delivered / (data.day.total.delivered || 1), number(row.delivered)),
     detail(row.overflow > 0 && `${number(row.overflow)} as overflow`),
   ];
-  return card("All providers", "availability covers only the time in which their state was known", table([...names].map(name => describeProvider(name, cluster, data)), row => row.name, [
+  return card("All providers", AVAILABILITY_NOTE, table([...names].map(name => describeProvider(name, cluster, data)), row => row.name, [
     ["Provider", row => providerLink(row.name), "name"],
     ["State", showStatus, "text"],
     ["Now", row => `${number(row.exit?.mps ?? 0)}/s`, "number"],

@@ -2,7 +2,7 @@
 
 import { address, get } from "../api.js";
 import { h } from "../dom.js";
-import { duration, latency, nameRoute, number, percent, sentence } from "../format.js";
+import { duration, explainNoScore, latency, nameRoute, number, percent, sentence } from "../format.js";
 import { badge, card, detail, empty, filters, link, meter, notice, table, tabs, textField, toneOf } from "../widgets.js";
 
 export const title = "Routes";
@@ -37,8 +37,8 @@ export function show({ cluster, query, data }) {
 const showName = ({ hop, label }) => (hop.startsWith("host:") ? link(label, "provider", { name: hop.slice(5) }) : label);
 
 function showReliability(hop) {
-  if (hop.is_closed) return h("span.dim", "takes no mail");
-  if (!hop.is_measured) return h("span.dim", "few samples");
+  const reason = explainNoScore(hop);
+  if (reason) return h("span.dim", reason);
   return [percent(hop.reliability), detail(`connects ${percent(hop.availability)}`)];
 }
 
