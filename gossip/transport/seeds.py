@@ -123,7 +123,7 @@ class Seeds:
         eager = []
         in_turns: dict[str, float] = {}
         for seed, addresses in self.addresses.items():
-            works = any(known.has(address) or self._dials[address].node for address in addresses)
+            works = self._has_node(addresses, known)
             if works or known.has(seed):
                 self.met.add(seed)
             if known.covers(seed):
@@ -166,6 +166,10 @@ class Seeds:
     def is_one_of_several(self, address: str) -> bool:
         """Return True if no seed has only this address."""
         return [address] not in self.addresses.values()
+
+    def _has_node(self, addresses: Iterable[str], known: Known) -> bool:
+        """Return True if a node of the cluster is known at one of the addresses, or has answered there."""
+        return any(known.has(address) or self._dials[address].node for address in addresses)
 
     def _take_lookup(self, seed: str, now: float, *, is_urgent: bool) -> bool:
         lookups = self._lookups.get(seed)
