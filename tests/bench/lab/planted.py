@@ -212,7 +212,7 @@ JUDGE_BUGS: dict[str, Sequence[Patch]] = {
     "deferrals_unnamed": [Patch(Deferrals.add, "|= is_sure", "&= is_sure")],
     "held_mail_unnamed": [Patch(stuck_mail._report, "hold.holder in ON_PURPOSE", "False")],
     "stop_is_a_warning": [Patch(judge._stop, "level=CRITICAL", "level=WARNING")],
-    "other_relays_overlooked": [Patch(judge._judge_route, "route.is_relayed or ", "")],
+    "other_relays_overlooked": [Patch(judge._has_way, "route.is_relayed or ", "")],
     "left_node_is_missed": [Patch(judge._describe_member, "is MemberState.UNREACHABLE", "in AWAY")],
     "problems_stay": [Patch(Problems.clear, "self._problems.pop(", "self._problems.get(")],
 }
