@@ -70,7 +70,7 @@ def _explain_chosen(decided: DecidedCase, link: MeasuredLink) -> str:
 
 def leads_to(link: MeasuredLink, tier: Tier) -> bool:
     """Return True if a link is an exit of a tier, or begins a path to one."""
-    return link in tier.exits or any(path.link is link for path in tier.list_paths(()))
+    return link.hop in tier.hops or any(path.link is link for path in tier.list_paths(()))
 
 
 # -- reasons that hold for all mail of the class -----------------------------------------------------------------------

@@ -28,3 +28,10 @@ def test_a_dead_host_needs_to_answer_also_while_its_probe_takes_the_only_slot() 
     (candidate,) = build_engine(1).decide(RouteQuery(CLASS), 1.0).candidates
     probed = replace(candidate, verdict=CandidateVerdict.NO_SLOT, state=HopState.DOWN, reason="")
     assert describe_need(probed).need == "to answer the next probe"
+
+
+def test_a_host_that_refuses_mail_stays_in_its_tier() -> None:
+    engine = build_engine(1)
+    refuse(engine, "a")
+    (candidate,) = engine.decide(RouteQuery(CLASS), 1.0).candidates
+    assert (candidate.verdict, candidate.tier) == (CandidateVerdict.REFUSING, 1)
