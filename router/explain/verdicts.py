@@ -182,7 +182,7 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
     if decided.rule is Rule.PROMISED:
         return "another host has had less than its promised share"
     if decided.rule is Rule.TRIAL:
-        return "the next message tests a host that has failed before"
+        return "the next message tests another host, which has failed before"
     if link.is_exit and (reason := _explain_by_tier(decided, link) or _explain_by_scores(decided, link)):
         return reason
     if chosen is None or chosen.is_exit:

@@ -18,8 +18,7 @@ _STEPS = {"AUTH": "refuses the login", "STARTTLS": "fails the TLS handshake", "T
 
 
 def describe_quota(limiter: Limiter) -> str:
-    lacks = (quota.explain_lack() for quota in limiter.quotas if quota.is_used_up())
-    return f"is at its limit: {next(lacks, limiter.reply)}"
+    return f"is at its limit: {limiter.explain_lack() or limiter.reply}"
 
 
 def describe_pace(link: MeasuredLink, now: float) -> str:

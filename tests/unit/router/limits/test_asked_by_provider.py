@@ -52,7 +52,7 @@ def test_a_reported_quota_applies_beside_the_configured_limits_until_it_is_withd
     assert [engine.limits.report(A, quota, now=0.0) for _ in range(2)] == [True, False]
     succeed(engine, A, now=1.0)
     engine.limits.configure([item, BACKUP], now=2.0)
-    spent = "1 of 1 recipients/day used, room again by 1970-01-02 00:24:00 UTC"
+    spent = "1 of 1 recipients/day used, begins to renew by 1970-01-02 00:24:00 UTC"
     assert engine.limits.describe(A) == f"1 of 100/hour used; {spent}"
     assert pick(engine, now=3.0) == B
     engine.limits.report(A, limits=(), now=4.0)

@@ -34,7 +34,7 @@ def test_a_full_host_is_left_for_the_backup_until_it_has_room() -> None:
         succeed(engine, A, now=1.0)
     assert pick_hop(engine, RouteQuery(CLASS), now=2.0) == B
     reasons = {item.hop: item.reason for item in engine.decide(RouteQuery(CLASS), now=2.0).candidates}
-    assert reasons[A] == "its quota of 2/hour is used up; 2 of 2/hour used, room again by 1970-01-01 01:01:00 UTC"
+    assert reasons[A] == "its quota of 2/hour is used up; 2 of 2/hour used, begins to renew by 1970-01-01 01:01:00 UTC"
     assert not engine.on_timer(now=3599.0).recovered
     assert engine.on_timer(now=3661.0).recovered == (A,)
     assert pick_hop(engine, RouteQuery(CLASS), now=3661.0) == A
@@ -217,3 +217,10 @@ def test_a_reload_that_removes_or_raises_a_quota_makes_its_mail_due(sent: int, l
     assert engine.pick(RouteQuery(CLASS, recipients=7), now=2.0) == NoHop(Obstacle.OVER_QUOTA, closed=(A.id,))
     engine.on_timer(now=2.0)
     assert engine.reconfigure(rules, [limited(*limits)], now=3.0).woken == (CLASS,)
+
+
+def test_the_longest_of_two_used_up_quotas_is_named() -> None:
+    engine = build(limited("1/hour", "1/day"))
+    succeed(engine, A, now=1.0)
+    (candidate,) = engine.decide(RouteQuery(CLASS), now=2.0).candidates
+    assert candidate.reason.startswith("its quota of 1/day is used up")
