@@ -48,7 +48,7 @@ class Mailer:
             if result.kind is ACCEPTED:
                 return ""
             reasons.append(f"{link.hop.name}: {result.reason or result.reply}")
-        return "; ".join(reasons) or "no host of its route takes mail from this node"
+        return "; ".join(reasons) or "no host of its route took mail from this node at that time"
 
     def _list_working(self, class_id: str) -> list[MeasuredLink]:
         """Return the node's own exits that may take the mail of a class, the cheapest first and late ones last."""

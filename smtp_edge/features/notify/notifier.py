@@ -303,7 +303,7 @@ class Notifier:
 
     def _show_result(self, target: Target, reason: str) -> None:
         if reason and target.address in self._targets:
-            text = f"notices do not reach {target.name}: {reason}"
+            text = f"the last notice did not reach {target.name}: {reason}"
             self._context.problems.show(Cause.NOTIFY_FAILS, "", text, key=target.id)
         else:
             self._context.problems.clear(Cause.NOTIFY_FAILS, target.id)

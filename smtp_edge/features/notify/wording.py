@@ -45,7 +45,7 @@ class Words(NamedTuple):
     """True if the step is to read `health`, which therefore does not repeat it."""
 
 
-_FIX_ACCOUNT = f"Fix the account or login as the reply says, reload, and test it: {TEST_HOST}"
+_FIX_ACCOUNT = f"Fix what the reply names or ask the provider, reload, and test: {TEST_HOST}"
 _ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"
 _START_NODE = (
     "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "

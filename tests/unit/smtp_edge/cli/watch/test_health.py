@@ -134,7 +134,7 @@ def test_causes_that_the_status_line_has_no_room_for_follow_in_full_with_their_n
     _, shown = check(well)
     assert "2 more" in shown
     assert [shown.count(text) for text in texts.values()] == [1] * 5
-    assert shown.endswith("and test it: smtpmesh send YOUR-ADDRESS --via e")
+    assert shown.endswith("and test: smtpmesh send YOUR-ADDRESS --via e")
 
 
 def test_mail_that_matches_no_route_is_critical(well: Served) -> None:
