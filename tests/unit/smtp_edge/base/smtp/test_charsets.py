@@ -57,7 +57,9 @@ def test_subject_name_and_body_are_read_as_mail_programs_show_them(tmp_path, mon
     assert (excerpt["Subject"], excerpt.get_content()) == (text, text)
 
 
-@pytest.mark.parametrize("label", ["", "us-ascii", "unknown-8bit", "punycode", "base64", "\0", "\udc80"], ids=ascii)
+@pytest.mark.parametrize(
+    "label", ["", "us-ascii", "unknown-8bit", "punycode", "base64", "\0", "\udc80", "latin1ü"], ids=ascii
+)
 def test_only_text_for_people_is_guessed(label):
     assert decode_charset("ü".encode() + b"\x80", label) == "ü€"
     with pytest.raises((LookupError, ValueError)):
