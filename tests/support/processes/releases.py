@@ -22,6 +22,7 @@ RELEASES = (
     "d891a72b",
     "d105312d",
     "9fd19d6a",
+    "36adf813",
 )
 """Their commits, oldest first."""
 PACKAGES = ("gossip", "proto", "router", "smtp_edge")
