@@ -304,7 +304,7 @@ REMOVALS = {
         Patch(silence._is_better_elsewhere, "if case.chooser not in MAY_LEAVE or", "if True or"),
     ),
     "single tests": Removal(
-        scenarios.only_host_hangs_for_good,
+        scenarios.hang_for_many_domains,
         "mean delay",
         Patch(Hangs.is_mute, "if self.state is HangState.SLOW:", "return False\n    if False:"),
     ),

@@ -117,6 +117,16 @@ def only_host_hangs_for_good(mesh: Mesh, stage: str = "dot", connections_max: in
     return Span(10, 60)
 
 
+def hang_for_many_domains(mesh: Mesh) -> Span:
+    """The only host hangs for 40 s. Each message is for another domain, so no rule for one domain applies."""
+    mesh.host("only", reply_delay_s=0.1, connections_max=100)
+    mesh.relay("a", ["only"])
+    for at in range(0, 60, 2):
+        mesh.send("a", [f"ann@domain{at}.test"], at=at)
+    mesh.hang("only", "dot", keeps=False, delay_s=1e6, since=10, until=50)
+    return Span(10, 60)
+
+
 def dead_sessions_fill_host(mesh: Mesh) -> Span:
     """The only host allows three connections, and they die at RCPT."""
     return only_host_hangs_for_good(mesh, "rcpt", 3)
