@@ -127,6 +127,23 @@ class Reading:
     """True for a smart host's 5yz reply that says nothing about other hosts (`router.refusals.objections`)."""
     names_form: bool = False
     """True if the words of an objection blame the form or the signatures of the message."""
+    hints_at_verdict: bool = False
+    """True if a 4yz reply in unknown words has some of a verdict, so that no other provider should get the message."""
+
+    @property
+    def may_be_own_fault(self) -> bool:
+        """True for a 5yz reply that a host may give to good mail during an outage, or while a cap is full.
+
+        A mail store is believed if it gives a reason. Replies about limits bounce nothing anyway.
+        """
+        if not self.permanent or self.of_stranger or self.about in ABOUT_THE_MESSAGE | ABOUT_A_LIMIT:
+            return False
+        return self.about is About.UNKNOWN or not self.from_destination
+
+    @property
+    def may_mean_typo(self) -> bool:
+        """True if a host may answer a wrong address so. Some hosts check the addresses only after the final dot."""
+        return self.denies_relaying or (self.about is About.UNKNOWN and self.stage in (Stage.RCPT, Stage.DOT))
 
     @property
     def is_of_one_message(self) -> bool:

@@ -20,6 +20,7 @@ from functools import cache
 from importlib.resources import files
 
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
+from smtp_edge.base.replies.denials import names_full_mailbox, only_seems_to_deny
 from smtp_edge.base.replies.phrases import Phrase, extract_words, list_mailboxes, remove_echo
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.values.section import parse_section
@@ -116,7 +117,7 @@ class ReplyReader:
         reading = replace(reading, of_stranger=_is_strangers(reading, context))
         if not (context.from_destination or self.is_operators(reading)):
             reading = _refine(reading, reply, words, context)
-        is_full = reading.about is About.RECIPIENT and _names_full_mailbox(reply, words)
+        is_full = reading.about is About.RECIPIENT and names_full_mailbox(words, _find_status(reply))
         return replace(reading, names_full_mailbox=is_full)
 
     def _read_text(self, text: str, reply: Reply, stage: Stage, context: ReplyContext) -> Reading:
@@ -165,6 +166,9 @@ def _refine(reading: Reading, reply: Reply, words: str, context: ReplyContext) -
     """Add to the shipped table's reading of a smart host's reply whom the reply names, and for whom it speaks."""
     if reading.about is About.RECIPIENT and _names_only_sender(reply, words, context):
         return replace(reading, about=About.SENDER, matched=f"{reading.matched} beside the sender's address")
+    denies_address = reading.about is About.RECIPIENT and reading.permanent and not reading.of_stranger
+    if denies_address and (doubt := only_seems_to_deny(words, _find_status(reply))):
+        reading = replace(reading, about=About.UNKNOWN, matched=doubt)
     if reading.about is About.ACCOUNT and reading.stage is Stage.RCPT:
         return replace(reading, denies_relaying=not {"relay", "relaying"}.isdisjoint(words.split()))
     return _mark_objection(reading, reply, words)
@@ -183,22 +187,25 @@ def _names_only_sender(reply: Reply, words: str, context: ReplyContext) -> bool:
 
 def _mark_objection(reading: Reading, reply: Reply, words: str) -> Reading:
     """Mark a 5yz reply about a message's form, size or signatures, or without a reason, unless it has a verdict."""
-    if not reading.permanent or reading.of_stranger:
+    if reading.of_stranger:
         return reading
+    if not reading.permanent:
+        hints_at_verdict = reading.about is About.UNKNOWN and "verdict" in _list_kinds(reply, words)
+        return replace(reading, hints_at_verdict=hints_at_verdict)
     if reading.about not in (About.CONTENT, About.UNKNOWN):
         return replace(reading, is_objection=reading.about is About.SIZE)
-    status = _find_status(reply)
-    entries = [entry for entry in load_shipped() if entry.kind or entry.settings.about == "content"]
-    kinds = {entry.kind for entry in entries if entry.match(words, reply.code, status)}
+    kinds = _list_kinds(reply, words)
     may_be_verdict = reading.about is About.CONTENT and kinds == {""}
     if "verdict" in kinds or may_be_verdict:
         return reading
     return replace(reading, is_objection=True, names_form=reading.about is About.CONTENT and "form" in kinds)
 
 
-def _names_full_mailbox(reply: Reply, words: str) -> bool:
-    """Return True if a reply about a recipient has the status of a full mailbox (RFC 3463), or words for it."""
-    return _find_status(reply) == "2.2" or not {"full", "quota", "overquota"}.isdisjoint(words.split())
+def _list_kinds(reply: Reply, words: str) -> set[str]:
+    """Return the kinds of the entries that a reply matches at any stage. Other entries about content give ""."""
+    status = _find_status(reply)
+    entries = [entry for entry in load_shipped() if entry.kind or entry.settings.about == "content"]
+    return {entry.kind for entry in entries if entry.match(words, reply.code, status)}
 
 
 def _is_strangers(reading: Reading, context: ReplyContext) -> bool:

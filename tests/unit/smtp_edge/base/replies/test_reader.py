@@ -53,7 +53,7 @@ def reader_of(**entry: object) -> ReplyReader:
         ("421 too many connections", "connect", "host", "connections"),
         ("421 bye", "rcpt", "host", "host"),
         ("451 4.3.0 no", "mail", "host", "host"),
-        ("550 #5.1.0 no", "rcpt", "host", "recipient"),
+        ("550 #5.1.2 no", "rcpt", "host", "recipient"),
         ("550 5.7.1 access denied", "rcpt", "host", "unknown"),
     ],
 )
