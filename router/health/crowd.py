@@ -1,8 +1,8 @@
-"""Tells a batch of bad messages from a host that refuses good mail, when its 5yz replies give no known reason.
+"""Tells bad messages from a host that refuses good mail, when its 5yz replies do not blame the message.
 
-Such a refusal is *one of many* if others came at about the same time, or if the host has lately accepted a message that
-it had refused so. A second refusal then proves nothing, because a host with a cap opens and closes again and again.
-These refusals are believed only after a *trial*:
+Such a refusal is *one of many* if others came at about the same time or since the host last accepted mail, or if the
+host has lately accepted a message that it had refused so. A second refusal then proves nothing, because a host with a
+cap opens and closes again and again. These refusals are believed only after a *trial*:
 
     the host                                                     the trial
     accepts a message that it has refused                        begins anew
@@ -10,15 +10,16 @@ These refusals are believed only after a *trial*:
     accepts other mail after a refusal (an *opening*)            goes on
     has had `MANY` openings, and has passed mail for `DOUBT_S`   is over
 
-During a trial, each message is repeated once after an opening. Further repeats are paced.
+During a trial, each message that was refused in unknown words is repeated once after an opening. Further repeats are
+paced. A cap holds for a whole account, so all routes and nodes contribute to one crowd (`router.health.crowds`).
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Hashable
 
+from gossip.linkstate import RefusalCounts
 from router.pause import Pause
 from router.refusals.table import DOUBT_S, MANY
 
@@ -33,16 +34,20 @@ REPEATED_MAX = 100_000
 
 
 class Crowd:
-    """The refusals in unknown words of one exit. All times are monotonic seconds."""
+    """The refusals of one exit that may be its own fault. All times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._firsts = deque([-math.inf] * MANY, MANY)
-        """When the latest messages got their first refusals."""
+        self._firsts = [-math.inf] * MANY
+        """When the latest messages or recipients got their first refusals at any node, oldest first."""
         self._new_in_a_row = 0
+        """How many have got theirs at this node since the exit last accepted mail."""
         self._refuted_at = -math.inf
-        """When the exit last accepted a message that it had refused."""
+        """When the exit last accepted a message that it had refused, at any node."""
         self._accepted_at = -math.inf
         self._is_refusing = False
+        self._counts = RefusalCounts()
+        self._counted_at = -math.inf
+        """When this node last got a refusal, or saw one taken back."""
         self.begin_trial()
 
     def begin_trial(self) -> None:
@@ -56,22 +61,22 @@ class Crowd:
         self._repeated: set[Hashable] = set()
         self._pause = Pause()
 
-    @property
-    def has_paced_mail(self) -> bool:
-        """Whether mail waits that the exit has refused again after it accepted other mail."""
-        return bool(self._repeated)
+    # -- what the exit does --------------------------------------------------------------------------------------------
 
-    def note_first(self, count: int, now: float) -> None:
-        """Record the first refusal of a message, or of `count` of its recipients."""
+    def note_refused(self, new_count: int, first_at: float, now: float) -> None:
+        """Record a refusal that is the first for `new_count` messages or recipients, who got it at `first_at`."""
         self._is_refusing = True
-        self._firsts.extend([now] * min(count, MANY))
-        self._new_in_a_row += count
-        if self._new_in_a_row >= MANY:
+        self._add_firsts(new_count, first_at)
+        self._count(RefusalCounts(refused=new_count), now)
+        self._new_in_a_row += new_count
+        if new_count and self._new_in_a_row >= MANY:
             self.begin_trial()
 
-    def note_repeat(self, delivery: Hashable, first_at: float) -> None:
-        """Record a further refusal of a message that was first refused at `first_at`."""
-        self._is_refusing = True
+    def _add_firsts(self, count: int, at: float) -> None:
+        self._firsts = sorted(self._firsts + [at] * min(count, MANY))[-MANY:]
+
+    def pace(self, delivery: Hashable, first_at: float) -> None:
+        """Pace the repeats of a message that has just been refused again, if the exit accepts other mail."""
         is_singled_out = self._openings and self._accepted_at > first_at
         if is_singled_out and len(self._repeated) < REPEATED_MAX:
             self._repeated.add(delivery)
@@ -88,11 +93,46 @@ class Crowd:
     def refute(self, now: float) -> None:
         """Record that the exit has accepted a message which it refused before."""
         self._refuted_at = now
+        self._count(RefusalCounts(refuted=1), now)
         self.begin_trial()
+
+    # -- other nodes ---------------------------------------------------------------------------------------------------
+
+    def read_counts(self, now: float) -> RefusalCounts:
+        """Return what this node has seen itself. The counts begin anew after `DOUBT_S` without any such event."""
+        return self._counts if now - self._counted_at < DOUBT_S else RefusalCounts()
+
+    def _count(self, new: RefusalCounts, now: float) -> None:
+        before = self.read_counts(now)
+        self._counts = RefusalCounts(before.refused + new.refused, before.refuted + new.refuted)
+        self._counted_at = now
+
+    def note_reported(self, new: RefusalCounts, now: float) -> None:
+        """Record what another node has just seen."""
+        self._add_firsts(new.refused, now)
+        if new.refuted:
+            self._refuted_at = now
+            self.begin_trial()
+
+    # -- questions -----------------------------------------------------------------------------------------------------
+
+    @property
+    def has_paced_mail(self) -> bool:
+        """Whether mail waits that the exit has refused again after it accepted other mail."""
+        return bool(self._repeated)
 
     def includes(self, first_at: float) -> bool:
         """Return True if the refusal of a message at some time was one of many."""
-        return self._firsts[0] >= first_at - TOGETHER_S or self._refuted_at >= first_at - DOUBT_S
+        return self._has_firsts(MANY, first_at) or self._refuted_at >= first_at - DOUBT_S
+
+    def is_alone(self, first_at: float) -> bool:
+        """Return True if no other refusal has come with that of a message at some time."""
+        return not self._has_firsts(2, first_at)
+
+    def _has_firsts(self, count: int, first_at: float) -> bool:
+        """Return True if so many first refusals have come since about `first_at`, or since the last acceptance."""
+        oldest_at = self._firsts[-count]
+        return oldest_at >= first_at - TOGETHER_S or oldest_at > self._accepted_at
 
     def has_closed_again(self, first_at: float) -> bool:
         """Return True if the exit has taken refused mail since some time, and no other mail since its next refusal."""

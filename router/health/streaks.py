@@ -93,6 +93,8 @@ class Refusal:
     """The number that tells the parts of a divided message apart."""
     count: int = 1
     """How many recipients were refused at RCPT, or in a large part of a message; otherwise 1."""
+    is_counted: bool = False
+    """True if the exit has refused the whole message with 5yz before, so that its crowd has counted it."""
 
     @property
     def subject(self) -> str:
@@ -106,9 +108,14 @@ class Refusal:
         return self.recipient.rpartition("@")[2] if may_mean_domain else ""
 
     @property
+    def delivery(self) -> tuple[str, int]:
+        """What tells the refused delivery from all others."""
+        return self.message, self.copy
+
+    @property
     def is_unexplained(self) -> bool:
         """Whether the reply is a 5yz in unknown words, and can say something about other mail."""
-        return self.reading.about is About.UNKNOWN and self.reading.permanent and not self.reading.of_stranger
+        return self.reading.about is About.UNKNOWN and self.reading.may_be_own_fault
 
     @property
     def is_doubted(self) -> bool:
@@ -280,12 +287,13 @@ class DomainStreak(Streak):
 class ExitRecord:
     """The streaks of one exit for one class: that of all mail, and one for each refused sender and domain."""
 
-    def __init__(self) -> None:
+    def __init__(self, crowd: Crowd | None = None) -> None:
         self.all = Streak()
         self.senders: dict[str, Streak] = {}
         self.addresses: dict[str, AddressStreak] = {}
         self.domains: dict[str, DomainStreak] = {}
-        self.crowd = Crowd()
+        self.crowd = crowd or Crowd()
+        """All classes of the exit share it."""
         self.doubts: dict[str, Doubt] = {}
         """What repeats have shown about the refusals of long streaks, by the words that their readings have matched."""
 
@@ -317,8 +325,10 @@ class ExitRecord:
         takes_other_mail = self.all.cause is None and self.all.accepted_at > -math.inf
         if refusal.is_repeat and takes_other_mail and not is_firm(refusal.reading):
             return
-        if refusal.is_unexplained:
-            refusal = self._add_to_crowd(refusal, now)
+        if refusal.reading.may_be_own_fault:
+            self.crowd.note_refused(0 if refusal.is_counted else refusal.count, refusal.first_at, now)
+        if refusal.is_unexplained and refusal.is_repeat:
+            refusal = self._count_repeat(refusal, now)
         sender_streak = _touch(self.senders, name_sender(refusal.sender), Streak)
         add_to_sender = self._add_to_address if refusal.reading.about is About.SENDER else self._add_to_sender
         if refusal.reading.about in ABOUT_THE_EXIT and is_firm(refusal.reading):
@@ -397,8 +407,8 @@ class ExitRecord:
 
         A few retries decide for all messages whose replies had the same wording.
         """
-        if refusal.is_unexplained:
-            has_turn = self.crowd.take_turn((refusal.message, refusal.copy), refusal.first_at, now)
+        if refusal.reading.may_be_own_fault:
+            has_turn = self.crowd.take_turn(refusal.delivery, refusal.first_at, now)
             return Repeat.SEND if has_turn else Repeat.WAIT
         doubt = self.doubts.get(refusal.reading.matched)
         if doubt is None:
@@ -424,7 +434,8 @@ class ExitRecord:
         is_any_comparable = refusal.reading.about in ABOUT_THE_MESSAGE or refusal.reading.of_stranger
         comparable = self.all if is_any_comparable else sender_streak
         domain_streak = self.domains.get(refusal.domain)
-        is_in_crowd = refusal.is_unexplained and (refusal.in_run or self.crowd.includes(refusal.first_at))
+        may_be_own_fault = refusal.reading.may_be_own_fault
+        is_in_crowd = may_be_own_fault and (refusal.in_run or self.crowd.includes(refusal.first_at))
         return OtherMail(
             takes_nothing=self.all.is_long,
             proven=comparable is not None and comparable.has_accepted_since(refusal),
@@ -434,14 +445,15 @@ class ExitRecord:
             may_refuse_domain=domain_streak is not None and domain_streak.needs_opinion,
             age_s=now - refusal.first_at,
             is_one_of_many=is_in_crowd and not self.crowd.is_believed(refusal.first_at),
+            is_alone=not may_be_own_fault or self.crowd.is_alone(refusal.first_at),
         )
 
-    def _add_to_crowd(self, refusal: Refusal, now: float) -> Refusal:
-        """Count a refusal in unknown words, and return it as streaks count it: as new if the exit has closed again."""
-        if not refusal.is_repeat:
-            self.crowd.note_first(refusal.count, now)
-            return refusal
-        self.crowd.note_repeat((refusal.message, refusal.copy), refusal.first_at)
+    def _count_repeat(self, refusal: Refusal, now: float) -> Refusal:
+        """Pace a repeated refusal in unknown words, and return it for the streaks: as new if the exit has closed again.
+
+        Replies that name the account or the sender need no pacing, because each repeat counts towards a suspension.
+        """
+        self.crowd.pace(refusal.delivery, refusal.first_at)
         return (
             replace(refusal, first_at=now, in_run=False) if self.crowd.has_closed_again(refusal.first_at) else refusal
         )

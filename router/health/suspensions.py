@@ -23,6 +23,7 @@ from gossip.linkstate import REFUSALS_MAX, ClassRefusal, LinkState
 from router.class_ids import DIRECT_PREFIX
 from router.decision import NO_CHANGES, Closure, Hop, HopKind, RefusalChange, RoutingChanges
 from router.health.blocks import Block, Blocks
+from router.health.crowds import Crowds
 from router.health.doubt import Repeat
 from router.health.hearsay import Hearsay
 from router.health.streaks import TRIAL_FIRST_S, TRIAL_MAX_S, ExitRecord, Refusal, Streak
@@ -104,6 +105,7 @@ class Suspensions:
         self._refused_classes: dict[Hop, dict[str, None]] = {}
         """The ids of the classes of which each exit has refused mail, as keys."""
         self._blocks = Blocks()
+        self.crowds = Crowds()
         self.hearsay = Hearsay()
         self.allowances = Allowances(unexplained_moves_max)
 
@@ -118,9 +120,10 @@ class Suspensions:
         """Return the exits that refuse all mail of a class, as other nodes report."""
         return {report.hop for report in self._reported if report.class_id == class_id}
 
-    def watches(self, class_id: str) -> bool:
-        """Return True if an exit has ever refused mail of the class, so that acceptances must be reported."""
-        return bool(self._refusing_exits) and group_class(class_id) in self._refusing_exits
+    def watches(self, hop: Hop, class_id: str) -> bool:
+        """Return True if the hop or the class has ever had a refusal, so that acceptances must be reported."""
+        is_class_refused = bool(self._refusing_exits) and group_class(class_id) in self._refusing_exits
+        return is_class_refused or self.crowds.get(hop) is not None
 
     def restricts(self, class_id: str) -> bool:
         """Return True if a suspension may affect a class, so that each of its messages must be routed by itself.
@@ -183,9 +186,8 @@ class Suspensions:
 
     def weigh(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> OtherMail:
         """Return what other mail shows about a refusal."""
-        class_id = group_class(class_id)
-        record = self._records.get((hop, class_id))
-        return record.weigh(refusal, now) if record is not None else OtherMail(age_s=now - refusal.first_at)
+        record = self.get_record(hop, class_id) or ExitRecord(self.crowds.get(hop))
+        return record.weigh(refusal, now)
 
     def get_record(self, hop: Hop, class_id: str) -> ExitRecord | None:
         """Return the streaks of an exit for a class, or None if it has refused no such mail."""
@@ -299,6 +301,8 @@ class Suspensions:
         self.allowances.note_accepted(hop, mail.sender)
         record = self._records.get((hop, class_id))
         if record is None:
+            if (crowd := self.crowds.get(hop)) is not None:
+                crowd.note_accepted(began)
             return NO_CHANGES
         streak = record.find_suspension(mail.sender)
         if streak is record.all:
@@ -318,17 +322,15 @@ class Suspensions:
 
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that an exit has accepted a message which it had refused, so mail with that reply is resent."""
-        class_id = group_class(class_id)
-        record = self._records.get((hop, class_id))
-        if record is None:
-            return NO_CHANGES
-        if not refusal.is_unexplained:
-            if refusal.reading.matched in record.doubts:
-                record.doubts[refusal.reading.matched].refute(now)
-            return NO_CHANGES
-        changes = RoutingChanges(recovered=(hop,)) if record.crowd.has_paced_mail else NO_CHANGES
-        record.crowd.refute(now)
-        return changes
+        if refusal.reading.may_be_own_fault:
+            crowd = self.crowds.open(hop)
+            changes = RoutingChanges(recovered=(hop,)) if crowd.has_paced_mail else NO_CHANGES
+            crowd.refute(now)
+            return changes
+        record = self.get_record(hop, class_id)
+        if record is not None and refusal.reading.matched in record.doubts:
+            record.doubts[refusal.reading.matched].refute(now)
+        return NO_CHANGES
 
     def note_taken_elsewhere(
         self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
@@ -358,7 +360,7 @@ class Suspensions:
     def _open_record(self, hop: Hop, class_id: str) -> ExitRecord:
         self._refusing_exits.setdefault(class_id, set()).add(hop)
         self._refused_classes.setdefault(hop, {})[class_id] = None
-        return self._records.setdefault((hop, class_id), ExitRecord())
+        return self._records.setdefault((hop, class_id), ExitRecord(self.crowds.open(hop)))
 
     def _select_records(self, hops: Iterable[Hop], class_id: str) -> dict[Hop, ExitRecord]:
         return {hop: self._records[hop, class_id] for hop in hops if (hop, class_id) in self._records}
@@ -393,7 +395,7 @@ class Suspensions:
         """
         self._end_watches(now)
         changed_classes = []
-        must_advertise = False
+        must_advertise = self.crowds.on_timer(now)
         for class_id, phases in self._phases.items():
             for hop, phase in phases.items():
                 overdue_s = now - self._records[hop, class_id].all.pause.until
@@ -429,9 +431,9 @@ class Suspensions:
                 streak.release()
             record.domains.clear()
             record.doubts.clear()
-            record.crowd.end_pauses()
             if hop not in kept_exits:
                 del self._records[hop, class_id]
+        self.crowds.keep_only(kept_exits)
         self._phases.clear()
         self._watched_until.clear()
         return woken
@@ -474,6 +476,7 @@ class Suspensions:
         works is not stopped again. The result is empty if the reports are unchanged. When a report is withdrawn, an
         exit that has also refused this node stays suspended, but is due for a test at once.
         """
+        self.crowds.merge_reports(witnesses, find_link, now)
         heard = self._heard
         self._heard = {node.node_id for node, _ in witnesses if node.links}
         before = self._reported

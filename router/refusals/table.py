@@ -19,9 +19,14 @@ DOUBT_S = 3600.0
 A longer time gives a host that has a fault more time to recover, and tells the sender of a bad message later.
 """
 MANY = 3
-"""This many refusals in unknown words may mean that the host has a cap.
+"""This many refusals that do not blame their messages may mean that the host has a cap.
 
 With a higher value, more good mail bounces at the start of a cap. With a lower one, more bad mail bounces late.
+"""
+GATHERING_S = 45.0
+"""How long a refusal that may be the first of many is not believed. By default, the third retry comes just after that.
+
+With a lower value, the first messages beyond a cap bounce before others have shown that it is one.
 """
 MAY_MEAN_DOMAIN = frozenset({About.RECIPIENT, About.UNKNOWN})
 """The readings of a reply to RCPT that a host may give for every address of a domain that another host can reach."""
@@ -63,7 +68,9 @@ class OtherMail:
     age_s: float = 0.0
     """The time since the host first refused this message."""
     is_one_of_many: bool = False
-    """True if the reply is in unknown words, and the host may be giving it to good mail (`router.health.crowd`)."""
+    """True if the host may be giving such replies to good mail (`router.health.crowd`)."""
+    is_alone: bool = True
+    """False if the host has refused another message or recipient too, and may be at fault itself in both cases."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,18 +105,27 @@ class Situation:
         return self.reading.permanent and self.alternative
 
     def needs_second_opinion(self) -> bool:
-        """Return True if another exit may take a recipient, since this one keeps deferring it or refuses its domain."""
-        keeps_deferring = self.repeated and not self.reading.permanent and not self.reading.names_full_mailbox
-        is_in_doubt = keeps_deferring or self.other_mail.may_refuse_domain
-        return self.reading.stage is Stage.RCPT and is_in_doubt and self.alternative
+        """Return True if another exit may take mail that this one keeps deferring, or whose domain it refuses."""
+        reading = self.reading
+        keeps_deferring = self.repeated and not reading.permanent and not reading.names_full_mailbox
+        if reading.stage is Stage.RCPT:
+            return self.alternative and (keeps_deferring or self.other_mail.may_refuse_domain)
+        gives_no_reason = reading.about is About.UNKNOWN and not reading.hints_at_verdict
+        return self.alternative and keeps_deferring and gives_no_reason
 
     def is_fresh_5yz(self) -> bool:
         """Return True for a 5yz reply that has just been given, or that a waiting client can still be given."""
         return self.reading.permanent and (self.client_waits or not self.observed)
 
     def may_bounce(self) -> bool:
-        """Return True for a fresh 5yz reply that is not one of many."""
-        return self.is_fresh_5yz() and not (self.other_mail.takes_nothing or self.other_mail.is_one_of_many)
+        """Return True for a fresh 5yz reply that is not one of many, and will hardly become one."""
+        is_one_of_many = self.other_mail.takes_nothing or self.other_mail.is_one_of_many
+        return self.is_fresh_5yz() and not is_one_of_many and not self.may_be_first_of_many()
+
+    def may_be_first_of_many(self) -> bool:
+        """Return True if it is too early to tell a reply from the start of a cap. A single typo does not wait."""
+        is_single_typo = self.reading.may_mean_typo and self.other_mail.is_alone
+        return self.reading.may_be_own_fault and self.other_mail.age_s < GATHERING_S and not is_single_typo
 
     def is_message_at_fault(self) -> bool:
         """Return True if a reply that blames the message is believed. A host that takes nothing needs more proof."""
@@ -161,7 +177,7 @@ class Situation:
         """
         if not self.may_bounce() or self.other_mail.suspended:
             return False
-        is_plausible = self.reading.about is About.UNKNOWN or self.other_mail.others_pass
+        is_plausible = self.other_mail.others_pass or (self.reading.about is About.UNKNOWN and self.other_mail.is_alone)
         return self.client_waits or (is_plausible and self.other_mail.age_s >= DOUBT_S)
 
     def must_stay(self) -> bool:
@@ -187,7 +203,7 @@ TABLE = (
     # A mail store speaks for its recipients.
     Row(ANYTHING, Situation.is_final_5yz, Treatment.BOUNCE),
     Row(ANYTHING, Situation.is_final, Treatment.WAIT),
-    # The host may be unable to reach the recipient's domain.
+    # The host may be unable to reach the recipient's domain, or keeps deferring the message without a reason.
     Row(MAY_MEAN_DOMAIN, Situation.needs_second_opinion, Treatment.ELSEWHERE),
     # The host blames the recipient, the content or the size.
     Row({About.SIZE}, Situation.fits_elsewhere, Treatment.ELSEWHERE),

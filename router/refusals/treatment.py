@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 from router.decision import OutcomeKind
@@ -53,8 +52,6 @@ class RefusedMessage:
     """True if this host has refused the last attempt too."""
     is_observed: bool = False
     """True if the refusal is considered again after `Treatment.OBSERVE`."""
-    is_large_part: bool = False
-    """True if the attempt has carried many recipients, and the message has further ones."""
     objections: tuple[Objection, ...] = ()
     """The objections from earlier attempts, at any host."""
     age_s: float = 0.0
@@ -105,7 +102,7 @@ def choose_treatments(message: RefusedMessage, exits: Exits) -> Chosen:
     message = _weigh_accepted_recipients(message)
     if message.has_verdict:
         return Chosen(_keep_at_host(message))
-    chosen = Chosen(_look_up(message, exits.has_alternative))
+    chosen = Chosen(_look_up_within_allowance(message, exits.has_alternative, exits))
     chosen = _ask_other_hosts(message, chosen, exits)
     return _wait_for_preferred_host(message, chosen, exits)
 
@@ -117,7 +114,7 @@ def may_take_second_choice(message: RefusedMessage, exits: Exits) -> bool:
     """
     if message.is_at_mx or message.has_verdict:
         return False
-    treatments = _look_up(_drop_link_failures(message), lambda about: about is not About.SIZE)
+    treatments = _look_up_within_allowance(_drop_link_failures(message), lambda about: about is not About.SIZE, exits)
     if set(treatments.values()) == {Treatment.ELSEWHERE}:
         return True
     is_first_objection = not message.objections and all(reading.is_objection for reading in treatments)
@@ -150,15 +147,15 @@ def _look_up_at_mx(message: RefusedMessage, exits: Exits) -> Treatments:
 def _weigh_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
     """Let the accepted recipients of the attempt, if it has any, take the place of other mail.
 
-    They prove that a refusal in unknown words is about its recipient. But if the host refuses the last recipients, a
-    cap may have filled up.
+    They prove that a refusal in unknown words is about its recipient. But if the host refuses the last recipient, a cap
+    may have filled up, and if it refuses many, a rolling cap may have opened between them.
     """
     if message.kind is not OutcomeKind.ACCEPTED:
         return message
     refusals = {}
     for reading, other_mail in message.refusals.items():
-        capped_count_min = 1 if other_mail.is_one_of_many or message.is_large_part else MANY
-        may_be_capped = _count_at_end(message.readings, reading) >= capped_count_min
+        is_one_of_many = other_mail.is_one_of_many or message.readings.count(reading) >= MANY
+        may_be_capped = is_one_of_many or reading in message.readings[-1:]
         is_of_recipient = reading.about is About.UNKNOWN and reading.stage is Stage.RCPT
         refusals[reading] = OtherMail(proven=is_of_recipient and not may_be_capped, others_pass=True)
     return replace(message, refusals=refusals)
@@ -184,6 +181,18 @@ def _look_up(message: RefusedMessage, has_alternative: Callable[[About], bool]) 
         )
         for reading, other_mail in message.refusals.items()
     }
+
+
+def _look_up_within_allowance(
+    message: RefusedMessage, has_alternative: Callable[[About], bool], exits: Exits
+) -> Treatments:
+    """Like `_look_up`, but a second opinion after the final dot needs the allowance, since the mail may be spam."""
+    treatments = _look_up(message, has_alternative)
+    moving = [reading for reading, treatment in treatments.items() if treatment is Treatment.ELSEWHERE]
+    if not (message.is_repeated and any(reading.stage is Stage.DOT for reading in moving)):
+        return treatments
+    without_opinion = _look_up(replace(message, is_repeated=False), has_alternative)
+    return treatments if treatments == without_opinion or exits.allow_move() else without_opinion
 
 
 def _ask_other_hosts(message: RefusedMessage, chosen: Chosen, exits: Exits) -> Chosen:
@@ -269,10 +278,6 @@ def _list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], a
 
 def _list_ending(treatments: Treatments) -> list[Reading]:
     return [reading for reading, treatment in treatments.items() if treatment in ENDS_HERE]
-
-
-def _count_at_end(readings: Sequence[Reading | None], reading: Reading) -> int:
-    return len(list(takewhile(lambda other: other == reading, reversed(readings))))
 
 
 def _speaks_only_for_host(reading: Reading) -> bool:

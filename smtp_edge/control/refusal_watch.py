@@ -38,7 +38,7 @@ NAMES_SHOWN_MAX = 3
 
 
 async def restore_refusals(context: Context) -> None:
-    """Tell the router of the waiting deliveries that were refused as part of a streak."""
+    """Tell the router of the refusals that waiting deliveries have got from smart hosts."""
     try:
         await _restore(context)
     except StoreError as error:  # the streaks are rebuilt by the retries
@@ -60,9 +60,7 @@ async def _restore(context: Context) -> None:
         for claim in page.found:
             delivery = claim.delivery
             note = delivery.wait.refusal
-            if note is None or claim.entry.stranger:
-                continue
-            if not (note.in_run and note.refused_by):
+            if note is None or not note.refused_by or claim.entry.stranger:
                 continue
             hop_id = delivery.last_hop if delivery.last_hop in note.refused_by else note.refused_by[-1]
             if hop_id.startswith("host:") and hop_id != "host:":

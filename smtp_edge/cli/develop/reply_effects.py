@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
 from router.refusals.objections import Objection
-from router.refusals.table import MANY, OtherMail, Treatment
+from router.refusals.table import GATHERING_S, MANY, OtherMail, Treatment
 from router.refusals.treatment import Exits, RefusedMessage, choose_treatments
 
 REFUSING_HOST = "host:refusing"
+PROVEN = OtherMail(proven=True, others_pass=True, age_s=GATHERING_S)
 WORDS = {
     Treatment.BOUNCE: "bounces",
     Treatment.STAY: "waits, and is retried only at this host",
@@ -91,15 +92,20 @@ def _describe_at_smart_host(reading: Reading) -> str:
     if alone is Treatment.BOUNCE:
         if _treat(reading, OtherMail(takes_nothing=True)) is not Treatment.BOUNCE:
             words += ", unless it is at least the third in a row that the host refuses"
-    elif _treat(reading, OtherMail(proven=True, others_pass=True)) is Treatment.BOUNCE:
+    elif _treat(reading, PROVEN) is Treatment.BOUNCE:
         words += "; it bounces if it is refused again after other mail of its sender was accepted"
-        in_batch = OtherMail(proven=True, others_pass=True, is_one_of_many=reading.about is About.UNKNOWN)
-        if _treat(reading, in_batch) is not Treatment.BOUNCE:
+        if _treat(reading, replace(PROVEN, age_s=0)) is not Treatment.BOUNCE:
+            words += f" and {GATHERING_S:.0f} s have passed"
+        if reading.may_be_own_fault:
             words += f", unless {MANY} or more were refused at about the same time"
+    elif first is not _treat(reading, OtherMail(), has_other=True, is_repeated=True):
+        words += "; after the second such reply it goes to another smart host"
     return words
 
 
-def _treat(reading: Reading, other_mail: OtherMail, *, has_other: bool = False) -> Treatment:
+def _treat(reading: Reading, other_mail: OtherMail, *, has_other: bool = False, is_repeated: bool = False) -> Treatment:
     """Return what a node does with a message to one recipient that gets this reply."""
-    message = RefusedMessage(REFUSING_HOST, {reading: other_mail}, (reading,), is_at_mx=reading.from_destination)
+    message = RefusedMessage(
+        REFUSING_HOST, {reading: other_mail}, (reading,), is_at_mx=reading.from_destination, is_repeated=is_repeated
+    )
     return choose_treatments(message, SupposedExits(has_other)).treatments[reading]

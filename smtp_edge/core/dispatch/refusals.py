@@ -67,24 +67,29 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
     note = claim.delivery.wait.refusal
     first_at = now
     in_run = False
+    is_counted = False
     if note is not None and note.since is not None and hop_id in note.refused_by:
         first_at = now - max(0.0, (at - note.since).total_seconds())
         in_run = note.in_run
+        is_counted = True
     for objection in claim.delivery.wait.objections:  # unlike the note, these follow the message to other nodes
         if objection.hop_id == hop_id:
             age_s = (at - claim.entry.received_at).total_seconds()
             first_at = now - max(0.0, age_s - objection.age_s)
             in_run = objection.in_run
+            is_counted = True
     recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
     sender = claim.entry.envelope.sender
     is_repeat = has_failed_at(claim, hop_id)
     count = len(claim.delivery.recipients) if recipient or is_large_part(claim) else 1
     queue_id, copy = claim.key
-    return Refusal(queue_id, sender, reading, reply, first_at, in_run, recipient, (), is_repeat, copy, count)
+    return Refusal(
+        queue_id, sender, reading, reply, first_at, in_run, recipient, (), is_repeat, copy, count, is_counted
+    )
 
 
 def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal | None:
-    """Return an exit's earlier 5yz refusal of a delivery if it gave no reason, or the exit refused all mail then.
+    """Return an exit's earlier 5yz refusal of a delivery if it may be the exit's fault, or all mail got one then.
 
     Retries of other messages with the same reply can decide such a case. Return None if there is no such refusal, or if
     several recipients were blamed at RCPT, because only one reply is stored.
@@ -93,8 +98,8 @@ def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal
     if note is None:
         return None
     refusal = build_refusal(claim, hop_id, note.reading, note.reply, now, at)
-    if refusal.is_unexplained:
-        return refusal if hop_id in note.refused_by and not claim.entry.stranger else None
+    if refusal.reading.may_be_own_fault:
+        return refusal if refusal.is_repeat and not claim.entry.stranger else None
     has_one_reply = not refusal.recipient or len(claim.delivery.recipients) == 1
     return refusal if refusal.is_doubted and has_one_reply else None
 

@@ -10,7 +10,8 @@ SENDER = "shop@example.org"
 
 
 def build_refusal(number, first_at, now):
-    return Refusal(f"m{number}", SENDER, UNKNOWN, "554 no", first_at, is_repeat=now > first_at)
+    is_repeat = now > first_at
+    return Refusal(f"m{number}", SENDER, UNKNOWN, "554 no", first_at, is_repeat=is_repeat, is_counted=is_repeat)
 
 
 def bounces(record, number, now, first_at=0.0):

@@ -20,17 +20,21 @@ FORM = replace(SPAM, is_objection=True, names_form=True)
 SIZE = replace(SPAM, about=About.SIZE, is_objection=True)
 UNKNOWN = replace(SPAM, about=About.UNKNOWN, is_objection=True)
 UNKNOWN_RCPT = replace(UNKNOWN, stage=Stage.RCPT)
+MAYBE_SPAM = Reading(About.UNKNOWN, Stage.DOT, hints_at_verdict=True)
 SENDER = Reading(About.SENDER, Stage.MAIL, permanent=True)
 ACCOUNT = replace(SENDER, about=About.ACCOUNT)
 QUOTA = replace(ACCOUNT, period_s=86400)
 ADDRESS = replace(SENDER, about=About.ADDRESS)
 HOST = replace(SENDER, about=About.HOST)
+NO_RELAYING = replace(ACCOUNT, stage=Stage.RCPT, denies_relaying=True)
 RATE = replace(SENDER, about=About.RATE)
 CONNECTIONS = Reading(About.CONNECTIONS, Stage.CONNECT)
 
 FIRST = OtherMail()
 IN_A_ROW = OtherMail(takes_nothing=True)
-PROVEN = OtherMail(proven=True, others_pass=True)
+JUST_PROVEN = OtherMail(proven=True, others_pass=True, age_s=10)
+PROVEN = replace(JUST_PROVEN, age_s=60)
+ONE_OF_TWO = replace(JUST_PROVEN, is_alone=False)
 ONE_OF_MANY = replace(PROVEN, is_one_of_many=True, age_s=7200)
 AN_HOUR = OtherMail(age_s=3600)
 
@@ -157,6 +161,18 @@ PROMISES = {
     "twice: rate": (refused(RATE, PROVEN), ALONE, "THROTTLE"),
     "twice: quota": (refused(QUOTA, PROVEN), ALONE, "WAIT"),
     "twice: one of many": (refused(UNKNOWN, ONE_OF_MANY), ALONE, "STAY"),
+    "twice: account, one of many": (refused(ACCOUNT, ONE_OF_MANY), ALONE, "WAIT"),
+    "twice: sender, one of many": (refused(SENDER, ONE_OF_MANY), ALONE, "WAIT"),
+    "twice at once: typo": (refused(UNKNOWN_RCPT, JUST_PROVEN), ALONE, "BOUNCE"),
+    "twice at once: typo after the dot": (refused(UNKNOWN, JUST_PROVEN), ALONE, "BOUNCE"),
+    "twice at once: no relaying": (refused(NO_RELAYING, JUST_PROVEN), ALONE, "BOUNCE"),
+    "twice at once: one of two typos": (refused(UNKNOWN_RCPT, ONE_OF_TWO), ALONE, "STAY"),
+    "twice at once: account": (refused(ACCOUNT, JUST_PROVEN), ALONE, "WAIT"),
+    "twice at once: sender": (refused(SENDER, JUST_PROVEN), ALONE, "WAIT"),
+    "twice at once: unknown at MAIL": (refused(replace(UNKNOWN, stage=Stage.MAIL), JUST_PROVEN), ALONE, "WAIT"),
+    "twice at once: LMTP": (refused(at_store(HOST), JUST_PROVEN), ALONE, "BOUNCE"),
+    "twice at once: stranger": (refused(of_stranger(HOST), JUST_PROVEN), ALONE, "BOUNCE"),
+    "an hour: one of two": (refused(UNKNOWN, replace(AN_HOUR, is_alone=False)), ALONE, "STAY"),
     "nearly an hour: unknown": (refused(UNKNOWN, OtherMail(age_s=3599)), ALONE, "STAY"),
     "an hour: unknown": (refused(UNKNOWN, AN_HOUR), ALONE, "BOUNCE"),
     "an hour: sender": (refused(SENDER, AN_HOUR), ALONE, "WAIT"),
@@ -178,11 +194,16 @@ PROMISES = {
     "an equal host agrees twice": (refused(UNKNOWN, **RETRIED), Other(5), "BOUNCE"),
     "an equal host takes nothing": (refused(UNKNOWN, IN_A_ROW, **RETRIED), Other(5), "STAY"),
     "an equal host may be capped": (refused(UNKNOWN, ONE_OF_MANY, **RETRIED), Other(5), "STAY"),
-    "before an accepted recipient": (partly("---+", ONE_OF_MANY), ALONE, "BOUNCE"),
-    "the last two recipients": (partly("+--"), ALONE, "BOUNCE"),
-    "the last three recipients": (partly("+---"), ALONE, "STAY"),
-    "the last recipient, one of many": (partly("+-", ONE_OF_MANY), ALONE, "STAY"),
-    "the last recipient of a large part": (partly("+-", is_large_part=True), ALONE, "STAY"),
+    "before an accepted recipient": (partly("+--+"), ALONE, "BOUNCE"),
+    "before an accepted recipient, one of many": (partly("-+", ONE_OF_MANY), ALONE, "STAY"),
+    "many between accepted recipients": (partly("+-+-+-+"), ALONE, "STAY"),
+    "the last recipient": (partly("+-"), ALONE, "STAY"),
+    "deferred once": (refused(with_4yz(UNKNOWN)), BACKUP, "WAIT"),
+    "deferred twice": (refused(with_4yz(UNKNOWN), is_repeated=True), BACKUP, "ELSEWHERE"),
+    "deferred twice, beyond the limit": (refused(with_4yz(UNKNOWN), is_repeated=True), without_moves(BACKUP), "WAIT"),
+    "deferred twice at RCPT": (refused(with_4yz(UNKNOWN_RCPT), is_repeated=True), without_moves(BACKUP), "ELSEWHERE"),
+    "deferred twice as spam": (refused(with_4yz(SPAM), is_repeated=True), BACKUP, "STAY"),
+    "deferred twice, maybe as spam": (refused(MAYBE_SPAM, is_repeated=True), BACKUP, "WAIT"),
     # On a gateway.
     "stranger: unknown": (refused(of_stranger(UNKNOWN), client_waits=True), BACKUP, "BOUNCE"),
     "stranger: sender": (refused(of_stranger(SENDER), client_waits=True), MAIN_DOWN, "BOUNCE"),

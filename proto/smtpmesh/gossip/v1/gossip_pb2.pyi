@@ -880,6 +880,7 @@ class LinkPayload(_message.Message):
     CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
+    REFUSAL_COUNTS_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -932,6 +933,10 @@ class LinkPayload(_message.Message):
     def counts(self) -> Global___AttemptCountsPayload:
         """absent: the origin has sent the smart host no mail lately"""
 
+    @_builtins.property
+    def refusal_counts(self) -> Global___RefusalCountsPayload:
+        """absent: the origin has got no such reply lately"""
+
     def __init__(
         self,
         *,
@@ -960,14 +965,41 @@ class LinkPayload(_message.Message):
         capacity_proven: _builtins.bool = ...,
         more_classes: _builtins.bytes = ...,
         counts: Global___AttemptCountsPayload | None = ...,
+        refusal_counts: Global___RefusalCountsPayload | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "refusal_counts", b"refusal_counts", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LinkPayload: _TypeAlias = LinkPayload  # noqa: Y015
+
+@_typing.final
+class RefusalCountsPayload(_message.Message):
+    """Running counts of a smart host's 5xx replies to the origin that do not blame the message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFUSED_FIELD_NUMBER: _builtins.int
+    REFUTED_FIELD_NUMBER: _builtins.int
+    refused: _builtins.int
+    """messages or recipients that have got such a reply for the first time"""
+    refuted: _builtins.int
+    """messages that the host has accepted after such a reply"""
+    def __init__(
+        self,
+        *,
+        refused: _builtins.int = ...,
+        refuted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["refused", b"refused", "refuted", b"refuted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusalCountsPayload: _TypeAlias = RefusalCountsPayload  # noqa: Y015
 
 @_typing.final
 class AttemptCountsPayload(_message.Message):

@@ -11,7 +11,7 @@ from router.refusals.objections import Objection
 from router.refusals.table import OtherMail
 from router.refusals.treatment import Exits, RefusedMessage
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.refusals import build_refusal, is_large_part, mark_reply
+from smtp_edge.core.dispatch.refusals import build_refusal, mark_reply
 from smtp_edge.core.dispatch.waiting_delivery import Attempt
 
 
@@ -62,7 +62,6 @@ def describe_refused(context: Context, attempt: Attempt, *, observed: bool = Fal
         client_waits=context.store.can_refuse(waiting.queue_id),
         is_repeated=delivery.wait.refusal is not None and delivery.last_hop == attempt.hop.id,
         is_observed=observed,
-        is_large_part=is_large_part(waiting.claim),
         objections=delivery.wait.objections,
         age_s=waiting.compute_age_s(context.clock()),
     )

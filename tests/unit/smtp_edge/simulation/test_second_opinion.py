@@ -6,6 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from router.settings import RouterSettings
+from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
 
 
@@ -50,3 +52,20 @@ def test_mail_of_a_sender_that_all_refuse_waits_after_a_few_opinions(mesh: Mesh)
     assert mesh.queued == mesh.accepted - mesh.delivered > 8
     assert mesh.bounced == 0
     assert mesh.ledger.longest <= 3, "a retry may return to the first exit, but the pauses between such returns double"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "at", "moved"),
+    [("Cannot validate", "dot", 2), ("Cannot validate", "rcpt", 4), ("Spam", "dot", 0), ("Scored 9", "dot", 0)],
+)
+def test_mail_that_is_deferred_twice_without_a_reason_tries_the_spare(words, at, moved):
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(), router=RouterSettings(unexplained_moves_max=2)) as mesh:
+        mesh.host("main", replies=[HostReply(f"450 {words}", at, recipient="odd*")])
+        mesh.host("spare", cost=10)
+        mesh.relay("a", ["main", "spare"])
+        for number in range(20):
+            name = "odd" if number % 5 == 1 else "usual"
+            mesh.send("a", [f"{name}{number}@d{number}.test"], at=number, sender="app@client.test")
+        mesh.run(60)
+        assert (mesh.ledger.count_of("spare", 0), mesh.queued, mesh.bounced) == (moved, 4 - moved, 0)

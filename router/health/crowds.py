@@ -1,0 +1,90 @@
+"""Keeps one `Crowd` for each smart host, and lets the nodes share what they have seen.
+
+A newsletter at one node can fill a cap that a login code meets at another, where it looks like a single bad message.
+So each node advertises its `RefusalCounts`, and takes each rise in those of another node for an event of this moment.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+
+from gossip.linkstate import LinkState, RefusalCounts
+from router.decision import Hop
+from router.health.crowd import Crowd
+from router.health.witnesses import Witness
+
+ADVERTISE_S = 2.0
+"""The shortest time between two changes of the advertised counts. It is well below the pause before a first retry."""
+NO_COUNTS = RefusalCounts()
+
+
+class Crowds:
+    """The crowds of the smart hosts that have refused mail at this node or at another."""
+
+    def __init__(self) -> None:
+        self._by_hop: dict[Hop, Crowd] = {}
+        self._advertised: dict[str, RefusalCounts] = {}
+        """This node's counts, by hop id."""
+        self._advertised_at = -math.inf
+        self._reported: dict[tuple[str, str], RefusalCounts] = {}
+        """The other nodes' counts, by node id and hop id."""
+
+    def get(self, hop: Hop) -> Crowd | None:
+        return self._by_hop.get(hop)
+
+    def open(self, hop: Hop) -> Crowd:
+        """Return the crowd of an exit, which is created if need be."""
+        if hop not in self._by_hop:
+            self._by_hop[hop] = Crowd()
+        return self._by_hop[hop]
+
+    def keep_only(self, hops: Collection[Hop]) -> None:
+        """Forget the crowds of all other exits after a reload, and give each refused message another repeat."""
+        self._by_hop = {hop: crowd for hop, crowd in self._by_hop.items() if hop in hops}
+        for crowd in self._by_hop.values():
+            crowd.end_pauses()
+
+    def on_timer(self, now: float) -> bool:
+        """Return True if the links must be advertised again, because their counts have changed."""
+        if now - self._advertised_at < ADVERTISE_S:
+            return False
+        counts = {hop.id: crowd.read_counts(now) for hop, crowd in self._by_hop.items()}
+        counts = {hop_id: own for hop_id, own in counts.items() if own != NO_COUNTS}
+        if counts == self._advertised:
+            return False
+        self._advertised = counts
+        self._advertised_at = now
+        return True
+
+    def advertise(self, links: tuple[LinkState, ...]) -> tuple[LinkState, ...]:
+        """Return the links for gossip with their counts."""
+        if not self._advertised:
+            return links
+        counts = self._advertised
+        return tuple(replace(link, refusal_counts=counts[link.hop]) if link.hop in counts else link for link in links)
+
+    def merge_reports(self, witnesses: Iterable[Witness], find_link: Callable[[Hop], object], now: float) -> None:
+        """Add what other nodes have seen since the last call. `find_link` returns this node's link to a hop, or None.
+
+        A node's first report counts whole, so a node that has just started learns what has lately happened.
+        """
+        before = self._reported
+        self._reported = {
+            (node.node_id, link.hop): link.refusal_counts
+            for node, _ in witnesses
+            for link in node.links
+            if link.refusal_counts is not None
+        }
+        for (node_id, hop_id), counts in self._reported.items():
+            rise = _compute_rise(before.get((node_id, hop_id), NO_COUNTS), counts)
+            if rise != NO_COUNTS and find_link(hop := Hop.parse(hop_id)) is not None:
+                self.open(hop).note_reported(rise, now)
+
+
+def _compute_rise(before: RefusalCounts, after: RefusalCounts) -> RefusalCounts:
+    """Return what has been added to some counts. If one has fallen, they have begun anew."""
+    if after.refused < before.refused or after.refuted < before.refuted:
+        return after
+    return RefusalCounts(after.refused - before.refused, after.refuted - before.refuted)
