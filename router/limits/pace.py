@@ -70,7 +70,7 @@ class Pace:
         self._senders: set[str] = set()
         """The other nodes that had a demand at the last `update_part`. They may have sent since their reports."""
         self._started_at = -math.inf
-        """When the first message began after a period without any."""
+        """When the first message of the current burst began."""
         self._late_s = 0.0
         """By how much `note_opening` has delayed the messages of the current burst."""
         self._span_s = limit.period_s * (1 + MARGIN_SHARE) + MARGIN_S
@@ -90,8 +90,9 @@ class Pace:
 
         This node may send `part` messages in each period, and spaces them evenly.
         """
-        # After a whole period without mail, a new burst begins.
-        if now > self._sent.updated_at + self._span_s:
+        # A burst begins after a period without mail, or after a trickle, which keeps too few sessions open for it.
+        is_trickle = now > self.next_at + self._span_s / 2
+        if is_trickle or now > self._sent.updated_at + self._span_s:
             self._started_at = now
             self._late_s = 0.0
         if self.part:

@@ -285,6 +285,15 @@ def test_the_first_period_of_a_burst_is_longer_by_its_slowest_opening_of_a_sessi
     assert pace.next_at - before == pytest.approx(0.3)
 
 
+def test_a_trickle_of_mail_does_not_hide_the_start_of_a_burst() -> None:
+    pace = Pace("key", parse_limit("10/second"))
+    for now in (5.0, 6.0, 7.0, 7.11):
+        pace.spend(cost=1, now=now)
+    before = pace.next_at
+    pace.note_opening(began=7.11, opening_s=0.315)
+    assert pace.next_at - before == pytest.approx(0.3)
+
+
 def test_a_pause_does_not_count_as_long_if_the_host_has_taken_mail_from_the_sole_user() -> None:
     limiter = Limiter("host")
     limiter.end(Ending.RATE, began=0.0, now=0.0)
