@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from router.choice import gate, ways
 from router.choice.bars import Chooser
@@ -134,11 +134,23 @@ def blame_suspensions(case: Case, answer: NoHop) -> NoHop:
     if answer.reason not in DEAD_ENDS or not case.is_free:
         return answer
     streaks = list_suspensions(case)
+    if answer.reason is WaitReason.BACKING_OFF and _may_return_to_hung_exit(case, streaks):
+        return answer
     if streaks:
         return wait_for_suspensions(streaks)
     if case.query.declined_by and not any(way.is_open(gate.PASSING) for way in ways.list_ways(case)):
         return NoHop(Obstacle.DECLINED, case.query.declined_by[0].id)
     return answer
+
+
+def _may_return_to_hung_exit(case: Case, suspended: Collection[Hop]) -> bool:
+    """Return True if a message has just left a silent session, and may open a new one with that exit in a moment.
+
+    On disk it would sleep until its next retry, because that exit may have recovered already, and then wakes nothing.
+    """
+    query = case.query
+    left = set(query.hung_at).intersection(query.avoid).difference(query.refused_by, suspended)
+    return any(link.hop in left and link.in_service for link in case.view.exits)
 
 
 def list_suspensions(case: Case) -> dict[Hop, Streak]:
