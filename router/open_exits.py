@@ -111,7 +111,8 @@ class OpenExits:
         defers = link.deferrals is not None and link.deferrals.is_outage(now)
         record = self.suspensions.get_record(link.hop, view.destination.class_id)
         refuses = record is not None and _has_left_mail(record.all, now)
-        return not any((link.hangs.is_ejected, lacks_quota, defers, refuses))
+        hangs = link.hangs.is_ejected or link.opens_no_session  # a lone message cannot eject its host
+        return not any((hangs, lacks_quota, defers, refuses))
 
     def _list_disproofs(self, link: MeasuredLink, class_id: str) -> Iterator[Opening]:
         """Yield an opening for the deferrals of a host, and for each of its streaks of refusals, that are disproved."""
