@@ -12,7 +12,8 @@ While a rate is used up, the order within a backlog does not matter. The laws th
 of light senders. In return, every backlog must use most of the rate (`rates.py`). A difference between two runs counts
 only beyond that between two seeds of the base.
 
-The laws know nothing of the router. `excuses.py` has their exceptions.
+The laws know nothing of the router. `excuses.py` has their exceptions, and `causes.py` the known causes for which they
+break.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from tests.laws import ordinary_days, rates
+from tests.laws import causes, ordinary_days, rates
+from tests.laws.attempts import watch_attempts
 from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
 from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
 from tests.laws.playing import DRAIN_MAX_S, Run, list_good_bounces, play
@@ -71,6 +73,8 @@ class Verdict:
     """The number of late messages for each exception."""
     breach: str
     """What has broken the law, with the set-up, or an empty string if the law holds."""
+    known: Sequence[causes.Known] = ()
+    """What would have broken the law, but has a known cause."""
 
 
 class Comparison(NamedTuple):
@@ -112,21 +116,22 @@ def judge_hard_day(seed: int) -> Verdict:
 def judge(law: Law, pair: Pair, seed: int) -> Verdict:
     """Play both set-ups of a pair, and compare the delays of the mail that arrives in the base."""
     since = find_end_of_faults(pair.changed) + OVER_AFTER_S if law.is_after_faults else 0
-    play_base = partial(play, pair.base, seed, prepare=rates.watch_turns)
+    play_base = partial(play, pair.base, seed, prepare=_watch)
     base = play_base(lambda message: message.at >= since)
     judged = {message for message in base.names if message.at >= since and base.delay_s(message) < math.inf}
-    changed = play(pair.changed, seed, judged.__contains__, 2 * DRAIN_MAX_S, prepare=rates.watch_turns)
-    found = compare(law, base, changed, judged)
+    changed = play(pair.changed, seed, judged.__contains__, 2 * DRAIN_MAX_S, prepare=_watch)
+    found = compare(law, base, changed, judged, since)
     if _list_faults(law, found, len(judged)):
         twin = play_base(judged.__contains__, 2 * DRAIN_MAX_S, mesh_seed=seed + TWIN_SEEDS)
-        found = _subtract_chance(found, compare(law._replace(slack_s=0), base, twin, judged))
-    faults = [*_list_faults(law, found, len(judged)), *rates.list_unused_rates(base), *rates.list_unused_rates(changed)]
-    faults += [*list_good_bounces(base), *list_good_bounces(changed)]
-    return Verdict(len(judged), found.excused, _describe_breach(faults, pair, found.unexcused))
+        found = _subtract_chance(found, compare(law._replace(slack_s=0), base, twin, judged, since))
+    return conclude(law, pair, found, len(judged), (base, changed))
 
 
-def compare(law: Law, base: Run, other: Run, judged: set[Message]) -> Comparison:
-    """Find the `judged` messages that are later in another run than a law allows, and the exceptions for them."""
+def compare(law: Law, base: Run, other: Run, judged: set[Message], since: float = 0) -> Comparison:
+    """Find the `judged` messages that are later in another run than a law allows, and the exceptions for them.
+
+    The law says nothing about the time before `since`.
+    """
     usual_s = _compute_percentile(list(map(base.delay_s, judged)), law.percent) if law.percent and judged else None
     excused: Counter[str] = Counter()
     unexcused = []
@@ -142,7 +147,7 @@ def compare(law: Law, base: Run, other: Run, judged: set[Message]) -> Comparison
             unexcused.append(late)
         if excuse == IN_BACKLOG:
             backlog.append(late)
-    return Comparison(excused, unexcused, _measure_lag_s(base, other, backlog))
+    return Comparison(excused, unexcused, _measure_lag_s(base, other, backlog, since))
 
 
 def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
@@ -154,7 +159,7 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
     if not pair.changed.faults:
         return Verdict(0, Counter(), "")
     fault = pair.changed.faults[0]
-    run = play(pair.changed, seed, lambda message: message.stream.name != "news", prepare=rates.watch_turns)
+    run = play(pair.changed, seed, lambda message: message.stream.name != "news", prepare=_watch)
     arrivals = {message: message.at + run.delay_s(message) for message in run.names if message.stream.name != "news"}
     waiting = [message for message, at in arrivals.items() if message.at < fault.until <= at]
     excuses = {text: applies for text, applies in EXCUSES.items() if applies not in OF_LIMITS}
@@ -173,18 +178,42 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
             excused[AWAITS_TURN] += 1
         else:
             unexcused.append(late)
-    faults = [*_list_faults(law, Comparison(excused, unexcused, 0), len(waiting)), *rates.list_unused_rates(run)]
-    faults += list_good_bounces(run)
-    return Verdict(len(waiting), excused, _describe_breach(faults, pair, unexcused))
+    return conclude(law, pair, Comparison(excused, unexcused, 0), len(waiting), (run,))
 
 
-def _measure_lag_s(base: Run, other: Run, backlog: Sequence[Late]) -> float:
-    """Return how much later the providers of a backlog have given as many turns as they delivered in the base."""
+def conclude(law: Law, pair: Pair, found: Comparison, judged: int, runs: Sequence[Run]) -> Verdict:
+    """Return the verdict on a comparison of so many messages, and on the use of rates and the bounces in its runs."""
+    known = []
+    if _list_faults(law, found, judged):
+        explained = {late.name: cause for late in found.unexcused if (cause := causes.find_cause(late))}
+        known += explained.values()
+        found = found._replace(unexcused=[late for late in found.unexcused if late.name not in explained])
+    faults = _list_faults(law, found, judged)
+    for run in runs:
+        faults += list_good_bounces(run)
+        for unused in rates.list_unused_rates(run):
+            if causes.is_mostly_refused(run, unused):
+                known.append(causes.Known(causes.MOSTLY_REFUSED))
+            else:
+                faults.append(str(unused))
+    return Verdict(judged, found.excused, _describe_breach(faults, pair, found.unexcused), known)
+
+
+def _watch(run: Run) -> None:
+    rates.watch_turns(run)
+    watch_attempts(run.mesh, run.attempts)
+
+
+def _measure_lag_s(base: Run, other: Run, backlog: Sequence[Late], since: float) -> float:
+    """Return how much later the providers of a backlog have given as many turns as they delivered in the base.
+
+    Both are counted from the time `since`, so that the turns which a past fault has cost are not.
+    """
     names = {provider.name for late in backlog for provider in late.providers}
-    delivered = [at for name in names for at in base.mesh.ledger.by_host.get(name, ())]
+    delivered = [at for name in names for at in base.mesh.ledger.by_host.get(name, ()) if at >= since]
     if not delivered:
         return 0.0
-    turns = sorted(at for name in names for at, _ in other.turns.get(name, ()))
+    turns = sorted(at for name in names for at, _ in other.turns.get(name, ()) if at >= since)
     reached_at = turns[len(delivered) - 1] if len(turns) >= len(delivered) else other.mesh.now
     # A base that has left mail behind has needed its whole time, even if its last turns came in a burst.
     is_finished = all(base.has_ended(message) for message in base.names if message.stream == backlog[0].message.stream)

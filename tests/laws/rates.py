@@ -10,11 +10,13 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterator
 from functools import partial
+from typing import NamedTuple
 
+from router.decision import OutcomeKind
 from router.limits.limit import Limit, parse_limit
 from tests.laws.drawing import OVER_AFTER_S
 from tests.laws.playing import Run, find_connections_max, list_limits
-from tests.laws.setups import HIDDEN_RATES, Message, Provider, Setup, Stream, Trouble
+from tests.laws.setups import HIDDEN_RATES, Habit, Message, Provider, Setup, Stream, Trouble
 
 FULL_SHARE = 0.7
 """A rate is used up while the provider gets this share of it."""
@@ -30,6 +32,19 @@ BACKLOG_MIN = 5
 """A provider has a backlog while this many messages that it would take have waited for `NEARBY_S`."""
 SPAN_MIN_S = 30
 """The use of a rate is judged over at least this time, and over at least the period of the rate."""
+
+
+class UnusedRate(NamedTuple):
+    """A time in which a backlog has used too small a share of a provider's rate."""
+
+    provider: Provider
+    share: float
+    since: float
+    until: float
+
+    def __str__(self) -> str:
+        span = f"from {self.since} to {self.until} s"
+        return f"a backlog uses {self.share:.2f} of the rate of {self.provider.name} {span}"
 
 
 def watch_turns(run: Run) -> None:
@@ -103,8 +118,8 @@ def is_light(setup: Setup, message: Message, at: float) -> bool:
     return sum(other.rate_mps for other in own) <= mps / len(senders)
 
 
-def list_unused_rates(run: Run) -> Iterator[str]:
-    """Yield a line for each backlog that has used too little of the rate of a working provider."""
+def list_unused_rates(run: Run) -> Iterator[UnusedRate]:
+    """Yield each backlog that has used too little of the rate of a working provider."""
     for provider in run.setup.providers:
         rates = [(rate, SET_SHARE_MIN) for rate in list_set_rates(provider)]
         rates += [(rate, LEARNED_SHARE_MIN) for rate in list_hidden_rates(provider)]
@@ -114,7 +129,33 @@ def list_unused_rates(run: Run) -> Iterator[str]:
                 continue
             uses = [(measure_use(run, provider, rate, since, until), share_min) for rate, share_min in rates]
             if all(use < share_min for use, share_min in uses):
-                yield f"a backlog uses {max(uses)[0]:.2f} of the rate of {provider.name} from {since} to {until} s"
+                yield UnusedRate(provider, max(uses)[0], since, until)
+
+
+def list_waiting(run: Run, provider: Provider, at: float) -> list[Message]:
+    """Return the messages that a provider would take at some time, and that have waited for `NEARBY_S`.
+
+    Mail that another provider has refused as spam stays with that one, and so is no backlog of this provider.
+    """
+    ledger = run.mesh.ledger
+    spam = _list_spam(run)
+    by_routes = [stream for stream in run.setup.streams if not stream.via or stream.chooser == "route"]
+    streams = [stream for stream in by_routes if provider in list_awaited(run.setup, stream, at)]
+    return [
+        message
+        for message, name in run.names.items()
+        if message.at + NEARBY_S <= at < ledger.arrived.get(name, math.inf) and message.stream in streams
+        if name not in ledger.caught and name not in ledger.bounced and name not in spam
+    ]
+
+
+def _list_spam(run: Run) -> set[str]:
+    """Return the names of the messages that a provider has refused as spam in a run, and that never arrive."""
+    filters = {provider.name for provider in run.setup.providers if Habit.FILTERS_SPAM in provider.habits}
+    offers = {name for message, name in run.names.items() if message.stream.name == "offers"}
+    tried = (attempt for attempt in run.attempts if attempt.provider in filters and attempt.name in offers)
+    refused = {attempt.name for attempt in tried if attempt.outcome is OutcomeKind.MESSAGE_REFUSED}
+    return refused - run.mesh.ledger.arrived.keys()
 
 
 def _find_rate_mps(provider: Provider, stream: Stream) -> float:
@@ -137,13 +178,7 @@ def _list_backlogs(run: Run, provider: Provider) -> Iterator[tuple[int, int]]:
 
 
 def _has_backlog(run: Run, provider: Provider, at: float) -> bool:
-    setup = run.setup
-    faults = [fault for fault in setup.faults if fault.node or fault.provider == provider.name]
+    faults = [fault for fault in run.setup.faults if fault.node or fault.provider == provider.name]
     if any(fault.since <= at < fault.until + OVER_AFTER_S for fault in faults):
         return False
-    ledger = run.mesh.ledger
-    by_routes = [stream for stream in setup.streams if not stream.via or stream.chooser == "route"]
-    streams = [stream for stream in by_routes if provider in list_awaited(setup, stream, at)]
-    names = [name for message, name in run.names.items() if message.stream in streams and message.at + NEARBY_S <= at]
-    names = [name for name in names if name not in ledger.caught and name not in ledger.bounced]
-    return sum(at < ledger.arrived.get(name, math.inf) for name in names) >= BACKLOG_MIN
+    return len(list_waiting(run, provider, at)) >= BACKLOG_MIN

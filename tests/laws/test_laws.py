@@ -2,25 +2,38 @@
 
 import pytest
 
-from tests.laws.laws import LAWS, check
+from tests.laws.laws import LAWS, ORDINARY, check
 from tests.long_form import for_release
 
 pytestmark = pytest.mark.slow
 
 SEEDS = {
-    "provider": (3, 7, 99, 1006, 1015, 4027),
+    "provider": (3, 7, 99, 1006, 1015, 2078, 4027),
     "node": (2, 7, 3005, 4031),
-    "mail": (3, 3020),
+    "mail": (3, 2056, 3020),
     "fault": (2, 9),
-    "waiting": (2005, 2008),
+    "waiting": (2005, 2008, 2095),
 }
-COSTLY_SEEDS = {"provider": (2, 325), "node": (3, 55), "mail": (2, 7, 13, 1004, 1016, 4005), "fault": (22,)}
+COSTLY_SEEDS = {
+    "provider": (2, 325),
+    "node": (3, 55),
+    "mail": (2, 7, 13, 1004, 1016, 2008, 2035, 4005),
+    "fault": (22, 2037, 2042),
+}
 COSTLY_PAIRS = [(law, seed) for law, seeds in COSTLY_SEEDS.items() for seed in seeds]
 PAIRS = [(law, seed) for law in LAWS for seed in SEEDS[law]]
+WITH_KNOWN_CAUSE = {("mail", 2008), ("mail", 2035), ("mail", 2056)}
+"""No other pair may need a known cause, so that none can hide the return of a fault."""
 
 
 @pytest.mark.parametrize(("law", "seed"), [*PAIRS, *for_release(*COSTLY_PAIRS)])
 def test_a_law_holds(law, seed):
     verdict = check(law, seed)
     assert verdict.judged, verdict.breach or "the pair has no mail to compare"
+    assert not verdict.breach, verdict.breach
+    assert not verdict.known or (law, seed) in WITH_KNOWN_CAUSE, verdict.known
+
+
+def test_a_burst_after_a_trickle_keeps_to_the_rate():
+    verdict = check(ORDINARY, 2024)
     assert not verdict.breach, verdict.breach

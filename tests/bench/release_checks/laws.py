@@ -3,8 +3,9 @@
     python3 deploy/run.py bench laws [--seeds 2001-2100] [--only TROUBLE ... | --calm] [LAW ...]
 
 It prints the set-up of each pair that breaks a law, with `+` before what the other set-up of the pair lacks. Then it
-prints the share of broken pairs for each law, and how often each exception has applied. It exits with 1 if a law is
-broken. The same seed and options always draw the same pair.
+prints the share of broken pairs for each law, how often each exception has applied, and the pairs that would have
+broken for each known cause. It exits with 1 if a law is broken for another cause. The same seed and options always draw
+the same pair.
 
 The check `ordinary` plays days without faults, with mail for up to 2,000 recipients or a backlog of several days at a
 quota. The check `bounces` plays caps in unknown words, faults that return, and deferred recipients, and no good mail
@@ -21,13 +22,14 @@ from concurrent.futures import ProcessPoolExecutor
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import table
 from tests.bench.lab.runs import hush
+from tests.laws.causes import CAUSES, MOSTLY_REFUSED
 from tests.laws.excuses import EXCUSES
 from tests.laws.laws import BY_CHANCE, CHECKS, Verdict, check
 from tests.laws.setups import Trouble
 
 
 def summarize(verdicts: dict[str, dict[int, Verdict]]) -> str:
-    """Return the tables of the broken pairs and of the exceptions."""
+    """Return the tables of the broken pairs, of the exceptions and of the known causes."""
     laws = [["law", "broken pairs", "pairs without mail to compare", "messages", "seeds"]]
     for law, by_seed in verdicts.items():
         broken = [str(seed) for seed, verdict in by_seed.items() if verdict.breach]
@@ -39,7 +41,24 @@ def summarize(verdicts: dict[str, dict[int, Verdict]]) -> str:
     exceptions = [["late mail that is excused", "pairs", "messages"]]
     texts = [*EXCUSES, BY_CHANCE]
     exceptions += [[text, str(sum(text in counts for counts in excused)), str(messages[text])] for text in texts]
-    return f"{table(laws)}\n\n{table(exceptions)}"
+    return f"{table(laws)}\n\n{table(exceptions)}\n\n{table(count_causes(verdicts))}"
+
+
+def count_causes(verdicts: dict[str, dict[int, Verdict]]) -> list[list[str]]:
+    """Return the rows of the table of known causes."""
+    known = [
+        (f"{law} {seed}", item)
+        for law, by_seed in verdicts.items()
+        for seed, verdict in by_seed.items()
+        for item in verdict.known
+    ]
+    rows = [["known cause", "pairs", "messages or backlogs", "longest delay", "seeds"]]
+    for cause in (*CAUSES, MOSTLY_REFUSED):
+        pairs = dict.fromkeys(pair for pair, item in known if item.cause == cause)
+        delays_s = [item.delay_s for _, item in known if item.cause == cause]
+        longest = f"{max(delays_s):.1f} s" if any(delays_s) else "-"
+        rows.append([cause, str(len(pairs)), str(len(delays_s)), longest, ", ".join(pairs)])
+    return rows
 
 
 def main() -> int:
