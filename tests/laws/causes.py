@@ -1,7 +1,7 @@
 """Recognises the known causes for which a law breaks. `docs/architecture.md` lists them.
 
-Unlike an exception (`excuses.py`), such a cause is a weakness of the router, and `bench laws` counts it apart. It covers
-only mail that has arrived, only the seconds in which that mail has met the cause, and only as long a wait as is listed.
+Unlike an exception (`excuses.py`), such a cause is a weakness of the router, and `bench laws` counts it apart. It
+covers only mail that has arrived, only the seconds in which that mail has met the cause, and only the listed wait.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def waits_behind_unanswered_domain(late: Late) -> bool:
 def waits_behind_refused_burst(late: Late) -> bool:
     """Return True if a message has waited while a burst that one provider refuses used up the low rate of another.
 
-    The message must have the sender of the burst, or be refused by the first provider too and so need a turn at that rate.
+    The message must have the sender of the burst, or be refused by the first provider too, and so need that rate.
     """
     run = late.run
     stream = late.message.stream
