@@ -1,1 +1,1 @@
-"""Five laws that routing must keep, tested on pairs of simulated runs. `laws.py` states them."""
+"""Six laws that routing must keep, tested on simulated runs. `laws.py` states them."""

@@ -1,4 +1,4 @@
-"""The five laws of routing. Each of the first four compares two simulated runs that differ in one thing.
+"""The six laws of routing. Each of the first four compares two simulated runs that differ in one thing.
 
     provider   Another provider does no harm. Mail that arrives without it also arrives with it, at most 15 s later.
     node       Another node does no harm. Mail fares as on one node that has all providers: all of it arrives, and its
@@ -7,6 +7,7 @@
     fault      When a fault is over, it is over. Mail that comes 90 s later is as quick as without the fault, within
                5 s, which is about what chance does to one message at a provider with a slow step.
     waiting    Mail that has waited for a host leaves within 45 s after that host accepts comparable mail anywhere.
+    bounces    A provider's own fault bounces no good mail, whatever its words (`hard_days.py`).
 
 While a rate is used up, the order within a backlog does not matter. The laws then compare its throughput, and the delay
 of light senders. In return, every backlog must use most of the rate (`rates.py`). A difference between two runs counts
@@ -26,7 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from tests.laws import causes, ordinary_days, rates
+from tests.laws import causes, hard_days, ordinary_days, rates
 from tests.laws.attempts import watch_attempts
 from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
 from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
@@ -59,7 +60,7 @@ LAWS = {
 ORDINARY = "ordinary"
 """The name of the check that has absolute bars, and compares no pair."""
 BOUNCES = "bounces"
-"""The name of the check that no good mail bounces on a hard day. The laws check that in their own runs too."""
+"""The name of the sixth law, which compares no pair either. The other laws check it in their own runs too."""
 CHECKS = (*LAWS, ORDINARY, BOUNCES)
 
 
@@ -75,6 +76,8 @@ class Verdict:
     """What has broken the law, with the set-up, or an empty string if the law holds."""
     known: Sequence[causes.Known] = ()
     """What would have broken the law, but has a known cause."""
+    bad_mail: Sequence[tuple[str, float]] = ()
+    """The flaw of each bad recipient, with the time until its bounce."""
 
 
 class Comparison(NamedTuple):
@@ -108,9 +111,19 @@ def judge_ordinary_day(seed: int) -> Verdict:
 
 
 def judge_hard_day(seed: int) -> Verdict:
+    """Draw a day with a provider's fault, and a cluster with rates and large messages, and judge their mail."""
+    day = hard_days.draw_hard_day(seed)
+    seen = hard_days.play_hard_day(day, seed)
+    breaches = list(hard_days.list_breaches(seen))
+    exception = hard_days.find_exception(seen)
+    excused = Counter(exception for _ in seen.list_good_bounces() if exception)
+    lines = [*breaches, str(day)] if breaches else []
     setup = Drawing(f"{BOUNCES} {seed}", tuple(Trouble)).hard_day()
     run = play(setup, seed, drain_max_s=2 * DRAIN_MAX_S)
-    return Verdict(len(run.names), Counter(), _describe_breach(list(list_good_bounces(run)), Pair(setup, setup), ()))
+    if bounces := list(list_good_bounces(run)):
+        lines += [*bounces, *setup.describe()]
+    judged = len(seen.list_good()) + len(run.names)
+    return Verdict(judged, excused, "\n".join(lines), bad_mail=list(seen.time_bad_mail()))
 
 
 def judge(law: Law, pair: Pair, seed: int) -> Verdict:

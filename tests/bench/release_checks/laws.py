@@ -1,4 +1,4 @@
-"""Tests the five laws of routing on drawn pairs of simulated clusters. `tests/laws/laws.py` states the laws.
+"""Tests the six laws of routing on drawn simulated clusters. `tests/laws/laws.py` states the laws.
 
     python3 deploy/run.py bench laws [--seeds 2001-2100] [--only TROUBLE ... | --calm] [LAW ...]
 
@@ -8,23 +8,25 @@ broken for each known cause. It exits with 1 if a law is broken for another caus
 the same pair.
 
 The check `ordinary` plays days without faults, with mail for up to 2,000 recipients or a backlog of several days at a
-quota. The check `bounces` plays caps in unknown words, faults that return, and deferred recipients, and no good mail
-may bounce.
+quota. The law `bounces` plays a provider's caps and outages in any words. It also prints how many good recipients have
+bounced under each of its exceptions, and how long the bounces of bad mail have taken on those days.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 
 from tests.bench.benchmarks.optimum import parse_seeds
-from tests.bench.lab.figures import table
+from tests.bench.lab.figures import spread, table
 from tests.bench.lab.runs import hush
 from tests.laws.causes import CAUSES, MOSTLY_REFUSED
 from tests.laws.excuses import EXCUSES
-from tests.laws.laws import BY_CHANCE, CHECKS, Verdict, check
+from tests.laws.hard_days import BAD_REPLIES, EXCEPTIONS
+from tests.laws.laws import BOUNCES, BY_CHANCE, CHECKS, Verdict, check
 from tests.laws.setups import Trouble
 
 
@@ -61,6 +63,20 @@ def count_causes(verdicts: dict[str, dict[int, Verdict]]) -> list[list[str]]:
     return rows
 
 
+def summarize_bounces(by_seed: dict[int, Verdict]) -> str:
+    """Return the tables of the good mail that has bounced under an exception, and of the bad mail."""
+    good = [["good mail that may bounce", "days", "recipients", "seeds"]]
+    for text in EXCEPTIONS:
+        counts = {seed: verdict.excused[text] for seed, verdict in by_seed.items() if verdict.excused[text]}
+        good.append([text, str(len(counts)), str(sum(counts.values())), " ".join(map(str, counts))])
+    bad = [["bad mail", "bounced", "after seconds", "still waits at the end of its day"]]
+    for flaw in BAD_REPLIES:
+        times_s = [time_s for verdict in by_seed.values() for kind, time_s in verdict.bad_mail if kind == flaw]
+        ended_s = [time_s for time_s in times_s if time_s < math.inf]
+        bad.append([flaw, str(len(ended_s)), spread(ended_s, digits=0), str(times_s.count(math.inf))])
+    return f"{table(good)}\n\n{table(bad)}"
+
+
 def main() -> int:
     troubles = {trouble.name.lower(): trouble for trouble in Trouble}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -82,6 +98,8 @@ def main() -> int:
             if verdict.breach:
                 print(f"{law} {seed}: {verdict.breach}\n", flush=True)
     print(summarize(verdicts))
+    if BOUNCES in verdicts:
+        print(f"\n{summarize_bounces(verdicts[BOUNCES])}")
     return int(any(verdict.breach for by_seed in verdicts.values() for verdict in by_seed.values()))
 
 
