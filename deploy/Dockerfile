@@ -12,18 +12,19 @@ ENV PATH=/opt/smtpmesh/bin:$PATH
 FROM system AS build
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv git
 # The libraries come first, so that a change of the source does not install them again.
-COPY deploy/requirements-extras.lock /src/deploy/
-RUN python3 -m venv /opt/smtpmesh \
- && pip wheel -q --no-cache-dir --use-pep517 --require-hashes -r /src/deploy/requirements-extras.lock -w /locked
+COPY deploy/requirements-build.lock deploy/requirements-extras.lock /src/deploy/
+RUN python3 -m venv /opt/smtpmesh && python3 -m venv /tools \
+ && /tools/bin/pip install -q --no-cache-dir --require-hashes -r /src/deploy/requirements-build.lock \
+ && /tools/bin/pip wheel -q --no-cache-dir --use-pep517 --no-build-isolation --require-hashes \
+    -r /src/deploy/requirements-extras.lock -w /locked
 ARG EXTRAS=""
 COPY pyproject.toml /src/
 COPY deploy/extras.py /src/deploy/
 RUN python3 /src/deploy/extras.py "speed,notify,postgres,aws,$EXTRAS" > /wanted.txt \
  && pip install -q --no-index --find-links /locked -r /wanted.txt
 COPY . /src
-# The version comes from the history. The .git of a linked worktree points to a folder that is not here.
-RUN { git -C /src rev-parse HEAD || rm -rf /src/.git; } \
- && pip install -q --no-cache-dir --no-deps /src \
+RUN /tools/bin/pip wheel -q --no-cache-dir --no-build-isolation --no-deps -w /built /src \
+ && pip install -q --no-index --no-deps /built/*.whl \
  && rm -rf /opt/smtpmesh/lib/python3*/site-packages/pip* /opt/smtpmesh/lib/python3*/site-packages/setuptools* \
     /opt/smtpmesh/lib/python3*/site-packages/distutils-precedence.pth /opt/smtpmesh/bin/pip* \
  && find /opt/smtpmesh -type d -name tests -prune -exec rm -rf {} +

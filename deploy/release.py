@@ -70,11 +70,12 @@ class Build:
 
     def provide_wheels(self) -> Path:
         """Return a folder from which pip can install and build everything without an index."""
-        lock = self.provide("source") / "deploy" / "requirements-extras.lock"
-        wheels = self.cache / f"wheels-{hashlib.sha256(lock.read_bytes()).hexdigest()[:8]}"
+        locks = [self.provide("source") / "deploy" / f"requirements-{name}.lock" for name in ("extras", "build")]
+        digest = hashlib.sha256(b"".join(lock.read_bytes() for lock in locks))
+        wheels = self.cache / f"wheels-{digest.hexdigest()[:8]}"
         if not wheels.exists():
             with completing(wheels) as folder:
-                download_packages(folder, lock)
+                download_packages(folder, *locks)
         return wheels
 
     def _build_source(self, folder: Path) -> None:

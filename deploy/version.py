@@ -31,12 +31,12 @@ HASH_LENGTH = 8
 
 
 def find_version(root=ROOT):
-    """Return the version of the source tree at `root`. Raises CalledProcessError if git cannot read its clone."""
+    """Return the version of the source tree at `root`."""
     if (root / BUILT).exists():
         return (root / BUILT).read_text().strip()
     release = (root / RELEASE).read_text().strip()
     following = re.sub(r"\d+$", lambda number: str(int(number[0]) + 1), release)
-    is_clone = (root / ".git").exists() and shutil.which("git")
+    is_clone = has_history(root)
     described = git(root, "log", "-1", "--format=%H %ct %D") if is_clone else (root / ARCHIVED).read_text()
     if described.startswith("$"):
         return f"{following}.dev0"
@@ -55,6 +55,17 @@ def to_debian(version):
     return version.replace("rc", "~rc").replace(".dev", "~dev")
 
 
+def has_history(root):
+    """Return True if git can read the last commit. The `.git` of a copied worktree names a folder that is not here."""
+    if not ((root / ".git").exists() and shutil.which("git")):
+        return False
+    try:
+        git(root, "log", "-1", "--", RELEASE)
+    except subprocess.CalledProcessError:
+        return False
+    return True
+
+
 def count_commits_since_release(root):
     """Return the number of commits after the release, or None if the clone's history does not show the release."""
     found = git(root, "log", "-1", "--format=%H %P", "--", RELEASE).split()
@@ -65,7 +76,9 @@ def count_commits_since_release(root):
 def git(root, *words):
     """Return the output of a git command, in a form that the user's settings do not change."""
     settings = ["-c", "log.showSignature=false", "-c", "log.follow=false"]
-    return subprocess.check_output(["git", "-C", root, *settings, *words], text=True).strip()
+    # git refuses another user's clone unless it is named. Whoever builds this tree runs its code, and so trusts it.
+    command = ["git", "-C", root, "--git-dir=.git", *settings, *words]
+    return subprocess.check_output(command, text=True, stderr=subprocess.PIPE).strip()
 
 
 if __name__ == "__main__":

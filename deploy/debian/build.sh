@@ -16,14 +16,17 @@ trap 'rm -rf "$work"' EXIT
 stage=$work/stage
 target=$stage/opt/smtpmesh
 pip() { "$target/bin/python3" -m pip -q --no-cache-dir "$@"; }
+wheel() { "$work/tools/bin/pip" -q --no-cache-dir wheel --use-pep517 --no-build-isolation -w "$work/wheels" "$@"; }
 
 echo "Downloading the libraries and building smtpmesh $version. This takes a minute or two." >&2
+/usr/bin/python3 -m venv "$work/tools"
+"$work/tools/bin/pip" -q --no-cache-dir install --require-hashes -r "$source/deploy/requirements-build.lock"
+wheel --no-deps "${WHEEL:-$source}"
 /usr/bin/python3 -m venv "$target"
 pip install --no-compile --only-binary :all: --require-hashes -r "$source/deploy/requirements.lock"
 # The extras are installed later and stay as they are, because strip damages the libraries that NumPy brings.
 find "$target" -name '*.so*' -type f -exec strip --strip-unneeded {} + 2>/dev/null || true
-pip wheel --no-deps -w "$work/wheels" "${WHEEL:-$source}"
-[ -z "$extras" ] || pip wheel --use-pep517 --require-hashes -r "$source/deploy/requirements-extras.lock" -w "$work/wheels"
+[ -z "$extras" ] || wheel --require-hashes -r "$source/deploy/requirements-extras.lock"
 # Without the index and the builder's settings, pip can take only the locked files from above.
 PIP_CONFIG_FILE=/dev/null PIP_FIND_LINKS="$work/wheels" pip install --no-compile --no-index "smtpmesh[$extras]"
 packages=$(echo "$target"/lib/python3*/site-packages)

@@ -38,6 +38,12 @@ def test_the_lock_of_the_extras_satisfies_every_extra_and_agrees_with_the_main_l
     assert [item for item in wanted if not item.specifier.contains(dict(pins).get(item.name, "0"))] == []
 
 
+def test_the_lock_of_the_tools_satisfies_the_build() -> None:
+    pins = dict(read_pins("requirements-build.lock"))
+    needed = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["build-system"]["requires"]
+    assert [item for item in map(Requirement, needed) if not item.specifier.contains(pins.get(item.name, "0"))] == []
+
+
 def test_the_manual_names_every_extra() -> None:
     page = (ROOT / "docs" / "install.md").read_text("utf-8")
     assert [extra for extra in PROJECT["optional-dependencies"] if f"`{extra}`" not in page] == []

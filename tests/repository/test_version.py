@@ -112,6 +112,22 @@ def test_a_copy_inside_another_repository_does_not_take_its_history(origin: Path
     assert find_version(origin / "copy") == "0.2.1.dev0"
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize("folder", ["origin", "worktree"])
+def test_root_reads_the_clone_of_another_user(origin: Path, monkeypatch: pytest.MonkeyPatch, folder: str) -> None:
+    git(origin, "worktree", "add", "--quiet", "../worktree")
+    subprocess.run(["chown", "-R", "nobody", origin.parent], check=True)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)  # which may trust every clone
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    assert find_version(origin.with_name(folder)) == "0.2.0"
+
+
+def test_a_worktree_without_its_repository_is_a_copy_of_the_files(origin: Path) -> None:
+    git(origin, "worktree", "add", "--quiet", "../worktree")
+    shutil.rmtree(origin)
+    assert find_version(origin.with_name("worktree")) == "0.2.1.dev0"
+
+
 def test_a_source_distribution_passes_its_version_to_its_wheel(origin: Path, tmp_path: Path) -> None:
     project = (origin / "pyproject.toml").read_text("utf-8")
     (origin / "pyproject.toml").write_text(project.replace("wheel.force-include]", "wheel.manual-is-left-out]"))
