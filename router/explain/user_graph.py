@@ -107,9 +107,13 @@ class UserGraphs:
 
         `ANY_DOMAIN` is a placeholder for the MX hosts of all domains, which the graph of one class replaces with its
         domain. The graph of all classes (`destination` is None) also gets this node's edge to that placeholder.
+        A node that is away has no edges, because its last advertisement stays for long after its death.
         """
         edges: Edges = {}
+        away = set(self._views.topology.snapshot.away)
         for (relay, head), edge in self._views.topology.view(destination, excluded).edges.items():
+            if relay in away:
+                continue
             is_any_domain = head == ANY_DOMAIN
             if relay != self._node_id or (is_any_domain and destination is None):
                 end = destination.class_id if is_any_domain and destination is not None else _hop_id(head)
