@@ -419,6 +419,7 @@ def test_every_view_and_a_drain_name_a_dead_node(cluster: JoinedCluster, page: P
     expect(show_orders(page)).to_contain_text(["127.0.0.1 is drainedthe clustermx1, mx2"])
     overview = show(page, "overview")
     expect(overview.get_by_role("region", name="Findings")).to_contain_text("Node unreachable: mx3")
+    expect(overview.locator("summary", has_text="Node unreachable").locator(".preview")).not_to_contain_text("mx3")
     expect(overview.get_by_role("region", name="Outages")).to_contain_text("mx3 has been unreachable")
 
     cluster.run("node", "forget", "mx3", "--config", "mx1/node.toml")

@@ -59,6 +59,12 @@ function nameCause(group) {
   return `${sentence(cause.replace(/^exit-/, "provider-").replaceAll("-", " "))}${subjects && `: ${subjects}`}`;
 }
 
+/** Return a reason without a beginning that repeats its heading, as "unreachable: c" does "Node unreachable: c". */
+function previewReason({ cause, subject, reason }) {
+  const repeated = `${cause.split("-").at(-1)}: ${subject}`;
+  return (reason.startsWith(repeated) ? reason.slice(repeated.length).trim() : reason).replaceAll("`", "");
+}
+
 function showGroup(group, effects) {
   const [{ cause, subject, level, nodes, help }] = group;
   const key = `${cause} ${subject}`;
@@ -71,7 +77,7 @@ function showGroup(group, effects) {
   const since = group.map(finding => finding.since).filter(Boolean).sort()[0];
   return h("details.notice.finding", { key, class: LEVEL_TONES[level] },
     h("summary", h("h2", nameCause(group)),
-      h("span.gist", h("b", effects), " ", h("span.preview", group[0].reason.replaceAll("`", ""))),
+      h("span.gist", h("b", effects), " ", h("span.preview", previewReason(group[0]))),
       badge(level, LEVEL_TONES[level])),
     group.map(finding => h("div", prose(finding.reason))),
     [...new Set(group.flatMap(finding => finding.advice))].map(hint => h("div", prose(hint))),

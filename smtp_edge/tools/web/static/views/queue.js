@@ -68,9 +68,12 @@ function showReason({ state, cause, reason, last_reply: reply, about, attempts, 
   return [text || "It waits for its turn.", detail(notes.filter(Boolean).join("; "))];
 }
 
-function describeNext({ state, next_attempt_at: at, blocked }) {
+/** Say when a delivery is tried. One with a `cause` waits for a host, and does not wait for its time if that returns. */
+function describeNext({ state, next_attempt_at: at, blocked, cause }) {
   if (state !== "deferred" || !at || blocked) return false;
-  return secondsUntil(at) >= 1 ? `retry in ${duration(secondsUntil(at))}` : "due now";
+  if (secondsUntil(at) < 1) return "due now";
+  const wait = duration(secondsUntil(at));
+  return cause ? `retry when a host recovers, or in ${wait}` : `retry in ${wait}`;
 }
 
 /** Show a box that selects `rows`. `picks` holds the selected rows by node and queue id, so a refresh keeps them. */
