@@ -85,6 +85,22 @@ def test_a_provider_that_verifies_senders_needs_an_author_for_bounces(tmp_path, 
     assert ("dsn.author" in init(tmp_path, f"--provider {name}", "ann\nsecret\n").output) == warns
 
 
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("--smart-host smtp.a.example:587 --smart-host-user ann", ["smart host smtp.a.example"]),
+        ("--smart-host smtp.a.example --notify ops@example.org", ["notify.to"]),
+        ("--smart-host smtp.a.example", []),
+        ("--smart-host smtp.a.example --smart-host-user ann --notify ops@example.org --bounces-from a@example.org", []),
+    ],
+)
+def test_a_login_or_notices_by_mail_need_an_author(tmp_path, options, said):
+    at_init = init(tmp_path, options, "secret\n").output
+    warnings = [text for text in load_configuration(tmp_path / "mx1/node.toml")[1] if "dsn.author" in text]
+    assert [text.partition(":")[0] for text in warnings] == said
+    assert all(text in at_init for text in warnings)
+
+
 def test_blanks_that_are_pasted_with_a_password_are_left_out_with_a_word(tmp_path):
     assert "blanks around the password" in init(tmp_path, "--provider sendgrid", " \n\N{NO-BREAK SPACE} a key\n").output
     assert (tmp_path / "mx1/sendgrid.password").read_text() == "a key\n"
