@@ -10,6 +10,7 @@ lines that end in CRLF or CR                lines that end in LF
 from __future__ import annotations
 
 import codecs
+import os
 import re
 from pathlib import Path
 
@@ -110,6 +111,13 @@ def find_encoding(raw: bytes) -> str:
         if raw[1] and not any(raw[::2]):
             return "utf-16-be"
     return "utf-8"
+
+
+def explain_unreadable(error: OSError) -> str:
+    """Return the words that follow the name of a node's configuration if that cannot be read."""
+    lacks_rights = isinstance(error, PermissionError) and os.geteuid() != 0
+    advice = "; use sudo, or run the command as the node's user" if lacks_rights else ""
+    return f"cannot be read: {error.strerror}{advice}"
 
 
 def explain_pem(path: Path) -> str:

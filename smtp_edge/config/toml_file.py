@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.text_files import TextFileError, find_typographic, read_text
+from smtp_edge.config.text_files import TextFileError, explain_unreadable, find_typographic, read_text
 from smtp_edge.config.toml_statements import Lines
 from smtp_edge.config.values.problem import Problem
 
@@ -36,7 +36,7 @@ def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
     except FileNotFoundError:
         raise ConfigurationError(path, [Problem("", f"there is no such file{remedy}")]) from None
     except OSError as error:
-        raise ConfigurationError(path, [Problem("", f"cannot be read: {error.strerror}")]) from None
+        raise ConfigurationError(path, [Problem("", explain_unreadable(error))]) from None
     except TextFileError as error:
         raise ConfigurationError(path, [Problem("", str(error))]) from None
     try:

@@ -21,7 +21,7 @@ import click
 from smtp_edge.admin.client.answers import Entry
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, SYSTEM_CONFIG, fail, read_option
 from smtp_edge.config.environment import expand_environment
-from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.text_files import TextFileError, explain_unreadable, read_text
 from smtp_edge.config.toml_file import parse_toml
 from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, ClusterFiles, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
@@ -185,7 +185,7 @@ def locate(config: Path) -> NodeLocation:
             advice = "with a client certificate, name the node by `--admin HOST:PORT`"
         fail(f"{config}: there is no such file; {advice}", EXIT_BAD_CONFIGURATION)
     except OSError as error:
-        fail(f"{config}: cannot be read: {error.strerror}", EXIT_BAD_CONFIGURATION)
+        fail(f"{config}: {explain_unreadable(error)}", EXIT_BAD_CONFIGURATION)
 
 
 def _list_endpoints(config: Path, chosen: int | None) -> list[Entry]:

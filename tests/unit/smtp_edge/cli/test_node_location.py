@@ -69,3 +69,17 @@ def test_a_console_that_starts_before_its_node_uses_the_socket_once_it_exists(se
         (folder / "late").symlink_to(folder)
         (answer,) = cluster.ask_entries(lambda client: client.GetStatus(pb.GetStatusRequest()).name)
     assert answer.value == "relay-a"
+
+
+@pytest.mark.parametrize("command", [["status"], ["check-config"], ["apply"], ["send", "ann@example.org"]])
+def test_a_user_who_may_not_read_the_configuration_is_told_to_use_sudo(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str]
+) -> None:
+    def refuse(_path: Path) -> str:
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    for module in ("config.toml_file", "cli.shared.endpoints"):
+        monkeypatch.setattr(f"smtp_edge.{module}.read_text", refuse)
+    result = CliRunner().invoke(cli, [*command, "--config", str(tmp_path / "node.toml")])
+    assert (result.exit_code, "Permission denied; use sudo" in result.stderr) == (78, True)
