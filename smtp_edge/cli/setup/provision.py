@@ -214,9 +214,13 @@ def _move_node(folder: Path, address: str, networks: Sequence[str]) -> None:
     given = {name for name in context.params if context.get_parameter_source(name) is not ParameterSource.DEFAULT}
     if not given <= {"system", "shared", "moved", "address", "allowed"}:
         raise click.UsageError("--move keeps the node's settings, and goes only with --system, --address and --allow")
-    plan = move_node(folder, address if "address" in given else "", networks, find_owner())
+    plan, left_behind = move_node(folder, address if "address" in given else "", networks, find_owner())
     click.echo(f"The node and its waiting mail are now in {plan.folder} and {plan.state}.")
-    click.echo(f"{folder} is no longer used. Delete it once the service works, because it has copies of the secrets.")
+    if left_behind:
+        click.echo(f"These are only in {folder}, because no setting names them: {', '.join(left_behind)}.")
+        click.echo("Keep what you need of them. The rest there is no longer used, and has copies of the secrets.")
+    else:
+        click.echo(f"{folder} is no longer used. Delete it once the service works: it has copies of the secrets.")
     _start_node(plan)
 
 

@@ -1,111 +1,138 @@
 """Makes a stopped node in a folder the machine's system service, for `smtpmesh init --system --move`.
 
-The node keeps its identity, its settings and its queue. Its files are copied, and the old node.toml is renamed before
-the new one appears. So two nodes never send the same mail, and a failure leaves the old node as it was.
+The node keeps its identity, its settings and its queue. Two nodes never send the same mail, and a refusal leaves the
+old node as it was. The command can be repeated wherever it was killed, because the names of two files show the step:
+
+    old folder         /etc/smtpmesh      a repetition
+    node.toml          node.toml.moved    deletes the unfinished copy, and begins again
+    node.toml.moved    node.toml.moved    renames the new file, since the copy is complete and on disk
+    node.toml.moved    node.toml          only starts the service
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
+import subprocess
+import sys
 import tomllib
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from gossip.durable_file import replace_file
-from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.text_files import read_text
+from smtp_edge.config.text_files import decode_text
 from smtp_edge.config.values.endpoints import LOOPBACK, Endpoint
-from smtp_edge.config.worker_files import find_folders
-from smtp_edge.core.queue.folder.layout import LOCK, DirectoryLock
 from smtp_edge.core.receive.listeners.listen_address import ListenerError, demand_free, is_missing
+from smtp_edge.setup.editing.accounts import Account
 from smtp_edge.setup.editing.editor import Editor
+from smtp_edge.setup.editing.old_node import LOST_AND_FOUND, MOVED_FILE, OldNode
+from smtp_edge.setup.editing.service_paths import find_unusable
 from smtp_edge.setup.new_node import system_service
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError, check_plan, check_reach
 from smtp_edge.setup.new_node.system_service import Owner, check_machine, give_files
 from smtp_edge.setup.start_obstacles import list_addresses
 
-MOVED_FILE = "node.toml.moved"
-"""The name of node.toml in a folder from which no node must start."""
-UNNAMED_FILES = ("ca.crt", "cluster.*", "*-names", "apply.targets", "apply.joined", "revocations/*")
-"""The files that belong to a node although no setting names them, apart from its keys."""
-HIDDEN_FOLDERS = ("/home", "/root", "/tmp", "/var/tmp")
-"""The folders that the unit hides from the service."""
+UNCHANGED = "nothing was changed"
 
 
-def move_node(folder: Path, address: str, networks: Sequence[str], owner: Owner) -> NodePlan:
+class MovedNode(NamedTuple):
+    """The result of a move."""
+
+    plan: NodePlan
+    left_behind: Sequence[str]
+    """The names in the old folder of which the service has no copy."""
+
+
+def move_node(folder: Path, address: str, networks: Sequence[str], owner: Owner) -> MovedNode:
     """Move a node, give it `address` unless that is empty, and let `networks` relay. Raises ExplainedError."""
     try:
-        settings = _load(folder.resolve() / "node.toml")
-        plan = _plan_move(settings, address, networks)
-        with ExitStack() as locks, ExitStack() as undo:
-            _lock_queues(settings, locks)
-            for target in (plan.folder, plan.keys):
-                if target.exists() and any(target.iterdir()):
-                    raise ProvisionError(f"{target} is not empty; nothing was changed")
-                target.mkdir(mode=0o700, exist_ok=True)
-                undo.callback(shutil.rmtree, target, ignore_errors=True)
-            _copy_configuration(settings, plan)
-            _copy_state(settings, plan.keys, owner)
-            moved = _load(plan.folder / MOVED_FILE)
-            _check_files(moved)
-            _check_ports(moved)
-            (folder / "node.toml").rename(folder / MOVED_FILE)
-            undo.callback((folder / MOVED_FILE).rename, folder / "node.toml")
-            os.sync()
-            (plan.folder / MOVED_FILE).rename(plan.folder / "node.toml")
-            give_files(plan, owner)
-            undo.pop_all()
+        old = OldNode(folder)
+        left_behind = old.list_left_behind()
+        plan = _build_plan(old, address)
+        if old.is_disabled:
+            _check_copy(old, plan)
+        else:
+            _take_over(old, plan, networks, owner)
     except OSError as error:
-        raise ProvisionError(f"{error}; nothing was changed") from error
-    return plan
-
-
-def _load(config: Path) -> Settings:
+        is_of_user = isinstance(error, PermissionError)
+        hint = f", because the node is read with the rights of the owner of {folder}" if is_of_user else ""
+        raise ProvisionError(f"{error}{hint}; {UNCHANGED}") from error
     try:
-        return load_configuration(config)[0]
-    except ConfigurationError as error:
-        raise ProvisionError(f"{error}\nnothing was changed") from error
+        if not (plan.folder / "node.toml").exists():
+            os.sync()  # after a power cut, the old node must not be back beside the new one
+            (plan.folder / MOVED_FILE).rename(plan.folder / "node.toml")
+    except OSError as error:
+        raise ProvisionError(f"{error}; correct that, and repeat this command") from error
+    return MovedNode(plan, left_behind)
 
 
-def _plan_move(settings: Settings, address: str, networks: Sequence[str]) -> NodePlan:
-    """Return a plan whose files are the whole configuration of the service. Raises ExplainedError or OSError."""
-    sources = settings.sources
-    old_address = Endpoint.parse(settings.gossip.listen).host
-    address = address or old_address
-    files = {name: (sources.folder / name).read_bytes() for name in _list_files(settings)}
-    name = settings.node.name
-    plan = NodePlan(system_service.CONFIGURATION, name, "mesh", address, state=system_service.STATE, files=files)
-    check_machine(address)
+def _take_over(old: OldNode, plan: NodePlan, networks: Sequence[str], owner: Owner) -> None:
+    """Copy a node, check the copy, and disable the node. After an error, all of that is undone."""
+    check_machine(plan.address)
+    with ExitStack() as locks, ExitStack() as undo:
+        old.lock(locks)
+        _claim_folders(plan, locks, undo)
+        plan = _add_files(old, plan, networks)
+        _copy_configuration(old, plan)
+        old.copy_state(plan.keys)
+        for path in plan.keys.rglob("*"):
+            if path.name != LOST_AND_FOUND:
+                os.lchown(path, owner.user, owner.group)
+        give_files(plan, owner, MOVED_FILE)
+        _check_service(plan.folder / MOVED_FILE, old.folder, Account.find(owner.user, owner.group))
+        os.sync()
+        undo.callback(old.enable)
+        old.disable()
+        undo.pop_all()
+
+
+def _check_copy(old: OldNode, plan: NodePlan) -> None:
+    """Raise ProvisionError unless the service's folders have the node that an earlier move has disabled."""
+    key = old.settings.cluster.key
+    copy = plan.keys / key.name
+    has_configuration = any((plan.folder / name).exists() for name in ("node.toml", MOVED_FILE))
+    if not (has_configuration and copy.exists() and copy.read_bytes() == old.read(key)):
+        fix = f"If that service is gone, rename {MOVED_FILE} to node.toml; the mail in the old queue is then sent again"
+        raise ProvisionError(f"the node in {old.folder} has been moved before; {UNCHANGED}. {fix}")
+
+
+def _build_plan(old: OldNode, address: str) -> NodePlan:
+    """Return the plan of the service, whose files have names but no content yet."""
+    address = address or Endpoint.parse(old.settings.gossip.listen).host
+    files = dict.fromkeys((*old.files, *old.links), b"")
+    name = old.settings.node.name
+    return NodePlan(system_service.CONFIGURATION, name, "mesh", address, state=system_service.STATE, files=files)
+
+
+def _add_files(old: OldNode, plan: NodePlan, networks: Sequence[str]) -> NodePlan:
+    """Check a plan, and return it with the whole configuration of the service. Raises ExplainedError or OSError."""
     check_plan(plan)
-    check_reach(address, networks)
-    texts = {"node.toml": _edit_places(settings, plan)}
-    if sources.shared_path is not None:
-        texts[sources.shared_path.name] = read_text(sources.shared_path)
-    has_new_address = old_address == LOOPBACK != address
+    check_reach(plan.address, networks)
+    sources = old.settings.sources
+    files = {name: old.read(path) for name, path in old.files.items()}
+    files[MOVED_FILE] = _edit_places(decode_text(old.read(sources.path)), old.settings, plan).encode()
+    has_new_address = Endpoint.parse(old.settings.gossip.listen).host == LOOPBACK != plan.address
     if has_new_address or networks:
-        file = sources.shared_path if sources.shared_path and sources.shared.get("listener") else sources.path
-        texts[file.name] = _edit_listeners(texts[file.name], networks, keep_loopback=has_new_address)
-    files.update({name: text.encode() for name, text in texts.items()})
-    return plan
+        name = MOVED_FILE
+        if sources.shared_path is not None and sources.shared.get("listener"):
+            name = os.path.relpath(sources.shared_path, old.folder)
+        if name not in files:
+            raise ProvisionError(f"include: put {sources.shared_path} into the node's folder; {UNCHANGED}")
+        files[name] = _edit_listeners(decode_text(files[name]), networks, keep_loopback=has_new_address).encode()
+    return replace(plan, files={**plan.files, **files})
 
 
-def _list_files(settings: Settings) -> Iterator[str]:
-    """Yield the relative paths of the files in a node's folder that the service reads."""
-    sources = settings.sources
-    paths = [file.path for file in (*sources.list_used_files(), *sources.list_shared_files()) if file.name]
-    paths += [path for pattern in UNNAMED_FILES for path in sources.folder.glob(pattern)]
-    return (str(path.relative_to(sources.folder)) for path in paths if path.is_file())
-
-
-def _edit_places(settings: Settings, plan: NodePlan) -> str:
+def _edit_places(text: str, settings: Settings, plan: NodePlan) -> str:
     """Return the text of node.toml with the folders and the address of the service. Raises EditError."""
     own = settings.sources.own
     missing = "".join(f"\n[{section}]\n" for section in ("cluster", "gossip", "mesh") if section not in own)
-    editor = Editor(read_text(settings.sources.path) + missing)
+    editor = Editor(text + missing)
     editor.set(("node", "data_dir"), str(plan.keys))
     editor.set(("cluster", "certificate"), str(plan.keys / settings.cluster.certificate.name))
     editor.set(("cluster", "key"), str(plan.keys / settings.cluster.key.name))
@@ -135,46 +162,99 @@ def _edit_listeners(text: str, networks: Sequence[str], *, keep_loopback: bool) 
     return editor.format()
 
 
-def _lock_queues(settings: Settings, locks: ExitStack) -> None:
-    """Keep the node from starting until `locks` is closed. Raises ProvisionError if it runs."""
-    data_dir = settings.node.data_dir
-    queues = [folder / "queue" for folder in (data_dir, *find_folders(data_dir).values())]
-    for folder in (data_dir, *queues):
-        if not (folder / LOCK).exists():
-            continue
-        holder, _, incarnation = (folder / LOCK).read_text("ascii", "replace").strip().partition(" ")
-        lock = DirectoryLock(folder)
-        try:
-            lock.acquire(incarnation)  # the next start must still learn which run was the last
-        except StoreError:
-            fix = f"stop it with `kill {holder}`, and repeat this command when it has ended"
-            raise ProvisionError(f"the node still runs; {fix}") from None
-        locks.callback(lock.release)
-
-
-def _copy_configuration(settings: Settings, plan: NodePlan) -> None:
-    """Write the plan's files and ca.key. A link to a file elsewhere stays a link, because that file may be renewed."""
-    folder = settings.sources.folder
-    for name, content in plan.files.items():
-        old = folder / name
-        new = plan.folder / (MOVED_FILE if name == "node.toml" else name)
-        new.parent.mkdir(parents=True, exist_ok=True)
-        leads_outside = old.is_symlink() and not old.resolve().is_relative_to(folder)
-        if leads_outside and old.suffix != ".toml":
-            new.symlink_to(os.path.normpath(old.parent / old.readlink()))
+def _claim_folders(plan: NodePlan, locks: ExitStack, undo: ExitStack) -> None:
+    """Make the service's folders empty and closed to all but root. Only an unfinished copy is deleted for that."""
+    for folder in (plan.folder, plan.keys):
+        if folder.exists():
+            status = folder.stat()
+            undo.callback(os.chown, folder, status.st_uid, status.st_gid)
+            undo.callback(folder.chmod, status.st_mode)
         else:
-            replace_file(new, content, mode=0o600)
-    if (folder / "ca.key").exists():
-        replace_file(plan.folder / "ca.key", (folder / "ca.key").read_bytes(), mode=0o600)
+            folder.mkdir(mode=0o700)
+            undo.callback(_remove_if_empty, folder)
+    descriptor = os.open(plan.folder, os.O_RDONLY)
+    locks.callback(os.close, descriptor)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        undo.pop_all()  # the folders are those of the other move
+        raise ProvisionError(f"another move is running; {UNCHANGED}") from None
+    if (plan.folder / MOVED_FILE).exists() and not (plan.folder / "node.toml").exists():
+        _delete_copy(plan)
+    for folder in (plan.folder, plan.keys):
+        if _list_content(folder):
+            raise ProvisionError(f"{folder} is not empty; {UNCHANGED}")
+    undo.callback(_delete_copy, plan)
+    (plan.folder / MOVED_FILE).touch(mode=0o600)
+    for folder in (plan.folder, plan.keys):
+        os.chown(folder, os.geteuid(), -1)
+        folder.chmod(0o700)
 
 
-def _check_files(moved: Settings) -> None:
-    """Raise ProvisionError if the new configuration names a file that the service cannot see."""
-    for file in moved.sources.list_used_files():
-        path = file.path.resolve()
-        if not path.is_relative_to(moved.sources.folder) and any(map(path.is_relative_to, HIDDEN_FOLDERS)):
-            fix = "put the file into the node's folder, and name it by a relative path"
-            raise ProvisionError(f"{file.key}: the service could not read {path}; {fix}. Nothing was changed")
+def _delete_copy(plan: NodePlan) -> None:
+    """Empty the service's folders. `MOVED_FILE` goes last, because it shows that the rest may be deleted."""
+    mark = plan.folder / MOVED_FILE
+    for path in (*_list_content(plan.keys), *_list_content(plan.folder)):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        elif path != mark:
+            path.unlink()
+    mark.unlink(missing_ok=True)
+
+
+def _list_content(folder: Path) -> list[Path]:
+    return [path for path in folder.iterdir() if path.name != LOST_AND_FOUND]
+
+
+def _remove_if_empty(folder: Path) -> None:
+    with suppress(OSError):
+        folder.rmdir()
+
+
+def _copy_configuration(old: OldNode, plan: NodePlan) -> None:
+    """Write the plan's files and ca.key. A link to a file elsewhere stays a link, because that file may be renewed."""
+    for name in plan.files:  # all folders come first, so that none is made behind a link
+        (plan.folder / name).parent.mkdir(parents=True, exist_ok=True)
+    for name, content in plan.files.items():
+        if name in old.links:
+            (plan.folder / name).symlink_to(old.links[name])
+        else:
+            replace_file(plan.folder / name, content, mode=0o600)
+    if old.authority_key is not None:
+        replace_file(plan.folder / "ca.key", old.read(old.authority_key), mode=0o600)
+
+
+def _check_service(config: Path, old_folder: Path, service: Account) -> None:
+    """Raise ProvisionError unless the service could start with a configuration, and use all of its paths."""
+    try:
+        with service.acting():
+            moved = load_configuration(config, files=False)[0]
+    except ConfigurationError as error:
+        raise ProvisionError(f"{error}\n{UNCHANGED}") from error
+    if faults := find_unusable(moved, old_folder, service):
+        raise ProvisionError("\n".join((*faults, UNCHANGED)))
+    _check_ports(moved)
+    _check_as_service(config, service)
+
+
+def _check_as_service(config: Path, service: Account) -> None:
+    """Run `check-config` as the service, whose program may lack a sink or an extra. Root must not load the sinks."""
+    is_installed = system_service.SYSTEMD.exists() and system_service.PROGRAM.exists()
+    program = [str(system_service.PROGRAM)] if is_installed else [sys.executable, "-P", "-m", "smtp_edge.cli"]
+    user: dict[str, Any] = {}
+    if os.geteuid() != service.user:
+        user = {"user": service.user, "group": service.group, "extra_groups": service.groups}
+    done = subprocess.run(
+        [*program, "check-config", "--config", str(config)],
+        cwd="/",
+        capture_output=True,
+        text=True,
+        check=False,
+        **user,
+    )
+    if done.returncode:
+        mistakes = [line.removeprefix("smtpmesh: ") for line in done.stderr.splitlines()]
+        raise ProvisionError("\n".join(("the service would not start with the copied files:", *mistakes, UNCHANGED)))
 
 
 def _check_ports(moved: Settings) -> None:
@@ -184,19 +264,4 @@ def _check_ports(moved: Settings) -> None:
             if not is_missing(address):
                 demand_free(address)
     except ListenerError as error:
-        raise ProvisionError(f"{error}; nothing was changed") from error
-
-
-def _copy_state(settings: Settings, state: Path, owner: Owner) -> None:
-    """Copy the data folder, and the keys and certificates of all workers, and give them to the service."""
-
-    def list_sockets(folder: str, names: Sequence[str]) -> list[str]:
-        return [name for name in names if Path(folder, name).is_socket()]
-
-    if settings.node.data_dir.exists():
-        shutil.copytree(settings.node.data_dir, state, ignore=list_sockets, dirs_exist_ok=True)
-    for first in (settings.cluster.certificate, settings.cluster.key):
-        for path in (first, *first.parent.glob(f"{first.stem}-[0-9]*{first.suffix}")):
-            shutil.copy(path, state)
-    for path in state.rglob("*"):
-        os.chown(path, owner.user, owner.group)
+        raise ProvisionError(f"{error}; {UNCHANGED}") from error

@@ -31,6 +31,8 @@ CONFIGURATION = Path("/etc/smtpmesh")
 """The folder of a system service's node.toml."""
 STATE = Path("/var/lib/smtpmesh")
 """The folder of a system service's key, certificate and queue."""
+PROGRAM = Path("/opt/smtpmesh/bin/smtpmesh")
+"""The program that the unit runs."""
 SYSTEMD = Path("/run/systemd/system")
 """This folder exists if systemd runs the machine."""
 ROOT = 0
@@ -71,10 +73,10 @@ def check_machine(address: str) -> None:
             raise ProvisionError(f"--address {address}: this machine does not have that address; {fix}") from None
 
 
-def give_files(plan: NodePlan, owner: Owner) -> None:
+def give_files(plan: NodePlan, owner: Owner, config_name: str = "node.toml") -> None:
     """Set the owners and modes of the files of a plan that has a `state` folder. Raises ProvisionError."""
     try:
-        for path, user, group, mode in _list_owners(plan, owner):
+        for path, user, group, mode in _list_owners(plan, owner, config_name):
             os.chown(path, user, group)
             path.chmod(mode)
     except OSError as error:
@@ -88,17 +90,16 @@ def describe_copy(file: str, source: str, folder: Path, owner: Owner | None) -> 
     return step if owner is None else f"{step}, and run: chown root:{ACCOUNT} {copy} && chmod 640 {copy}"
 
 
-def _list_owners(plan: NodePlan, owner: Owner) -> Iterator[tuple[Path, int, int, int]]:
+def _list_owners(plan: NodePlan, owner: Owner, config_name: str) -> Iterator[tuple[Path, int, int, int]]:
     """Yield the path, user id, group id and mode that each file and folder of a new node must get.
 
     Folders come last, so that only root can enter them until their files have the right owners.
     """
     me = os.geteuid()
-    yield plan.folder / "node.toml", me, owner.group, 0o640
+    yield plan.folder / config_name, me, owner.group, 0o640
     for name in plan.files:
-        if (plan.folder / name).is_symlink():
-            continue
-        yield plan.folder / name, me, owner.group, 0o640
+        if not (plan.folder / name).is_symlink():
+            yield plan.folder / name, me, owner.group, 0o640
         yield from ((plan.folder / parent, me, owner.group, 0o750) for parent in Path(name).parents[:-1])
     for path in sorted(plan.keys.glob("node*.key")):
         yield path, owner.user, owner.group, 0o600
