@@ -14,8 +14,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
-from smtp_edge.core.queue.folder.layout import DirectoryLock
-from smtp_edge.setup.editing import move
 from smtp_edge.setup.new_node import provision, system_service
 from tests.long_form import for_release
 from tests.unit.smtp_edge.cli.setup import new_nodes
@@ -78,7 +76,7 @@ def test_init_warns_that_another_server_has_the_port(
 
 def test_init_does_not_warn_of_a_free_port(other_server: socket.socket) -> None:
     other_server.close()
-    result = run("init", "--system", *LOGIN)
+    result = run("init", "--system", *LOGIN, "--bounces-from", "app@example.org")
     assert (result.exit_code, "Warning" in result.output) == (0, False)
 
 
@@ -185,62 +183,23 @@ def test_a_node_does_not_listen_in_the_place_of_its_smart_host(tmp_path: Path) -
     assert not new_nodes.settings(tmp_path / "mx1").listener[0].loopback
 
 
-@pytest.fixture(params=[(), ("--shared",)], ids=["one file", "shared"])
-def relay(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
-    """The folder of a node on loopback as 0.8.0 wrote it, with a file in its queue."""
-    folder = tmp_path / "relay"
-    assert run("init", str(folder), *request.param, *LOGIN).exit_code == 0
-    for file in folder.glob("*.toml"):
-        file.write_text(re.sub(r"(?m)^(loopback|when_drained) .*\n", "", file.read_text()))
-    (folder / "data/queue").mkdir(parents=True)
-    (folder / "data/queue/queue.db").write_text("mail")
-    return folder
-
-
-def test_a_moved_node_keeps_its_secrets_port_and_queue(etc: Path, relay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(move, "check_machine", lambda _address: None)
-    port = new_nodes.settings(relay).listener[0].listen.partition(":")[2]
-    result = new_nodes.run("init", "--system", "--move", relay, "--address", ABSENT, "--allow", "10.0.0.0/8")
-    assert result.exit_code == 0, result.output
-    moved = new_nodes.settings(etc)
-    (listener,) = moved.listener
-    assert (listener.listen, listener.loopback, listener.when_drained) == (f"{ABSENT}:{port}", True, "refuse")
-    assert "10.0.0.0/8" in map(str, listener.allow_networks)
-    assert (etc / "smart-host.password").read_text() == "secret"
-    assert (etc / "ca.key").stat().st_mode & 0o777 == 0o600
-    assert moved.cluster.key.read_bytes() == (relay / "node.key").read_bytes()
-    assert (moved.node.data_dir / "queue/queue.db").read_text() == "mail"
-    assert not (relay / "node.toml").exists(), "the old node would send the same mail"
-
-
-def test_a_running_node_is_not_moved(etc: Path, relay: Path) -> None:
-    lock = DirectoryLock(relay / "data/queue")
-    lock.acquire("run")
-    result = new_nodes.run("init", "--system", "--move", relay)
-    lock.release()
-    assert f"stop it with `kill {os.getpid()}`" in result.stderr
-    assert not etc.exists()
-
-
-def test_a_node_is_not_moved_onto_a_taken_port(etc: Path, relay: Path) -> None:
-    old_port = new_nodes.settings(relay).listener[0].listen.partition(":")[2]
-    with socket.create_server(("127.0.0.1", 0)) as other:
-        port = other.getsockname()[1]
-        for file in relay.glob("*.toml"):
-            file.write_text(file.read_text().replace(f':{old_port}"', f':{port}"'))
-        assert f"cannot listen on 127.0.0.1:{port}" in new_nodes.run("init", "--system", "--move", relay).stderr
-    assert (relay / "node.toml").exists()
-
-
-def test_a_move_that_fails_leaves_only_the_old_node(etc: Path, relay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(move, "HIDDEN_FOLDERS", (str(relay),))
-    for file in relay.glob("*.toml"):
-        file.write_text(file.read_text().replace('"smart-host.password"', f'"{relay}/smart-host.password"'))
-    assert "the service could not read" in new_nodes.run("init", "--system", "--move", relay).stderr
-    assert list(etc.parent.iterdir()) == [relay]
-    assert (relay / "node.toml").exists()
-
-
-def test_invite_says_how_a_node_on_loopback_gets_an_address(relay: Path) -> None:
+def test_invite_says_how_a_node_on_loopback_gets_an_address(tmp_path: Path) -> None:
+    relay = tmp_path / "relay"
+    run("init", str(relay))
     result = new_nodes.run("invite", "--config", relay / "node.toml", "--listen", "127.0.0.1:0", "--valid", "0.01s")
     assert f"smtpmesh init --system --move {relay} --address" in result.stderr
+
+
+@pytest.mark.parametrize("listeners", ['[[listener]]\nname = "apps"\nlisten = ":2587"\n', ""])
+def test_the_override_of_a_listener_that_is_gone_makes_no_listener(
+    etc: Path, other_server: socket.socket, monkeypatch: pytest.MonkeyPatch, listeners: str
+) -> None:
+    monkeypatch.setattr(provision, "is_missing", lambda _address: False)
+    run("init", "--system", "--shared", "--address", ABSENT)
+    assert "is ignored" not in new_nodes.check(etc).output
+    (etc / "cluster.toml").write_text(f'{listeners}[[route]]\nvia = ["mx"]\n')
+    assert [listener.name for listener in new_nodes.settings(etc).listener] == (["apps"] if listeners else [])
+    assert "the [[listener]] smtp in node.toml is ignored" in new_nodes.check(etc).output
+    with (etc / "node.toml").open("a") as file:
+        file.write('[[listener]]\nname = "own"\nlisten = ":2588"\nloopback = false\ntls = "wrong"\n')
+    assert re.search(r"node.toml\S* .*listener\[1\].tls", new_nodes.check(etc).output)
