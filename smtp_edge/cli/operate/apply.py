@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import shlex
 import sys
 import time
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
     from smtp_edge.setup.apply.node_folder import NodeFolder
     from smtp_edge.setup.apply.receiver import Answer
     from smtp_edge.setup.apply.rollout import Rollout
-    from smtp_edge.setup.apply.targets import Target
+    from smtp_edge.setup.apply.search import Search
 
 GOSSIP_MAX_S = 35.0
 """After several changes in a row, gossip holds back a node's record for up to 30 seconds."""
@@ -76,8 +75,8 @@ def apply(
     reload, or none does. No file is deleted.
 
     A TARGET is [USER@]HOST for the node in /etc/smtpmesh there, HOST:/FOLDER, or ./FOLDER for a node on this machine.
-    Targets are kept in the file `apply.targets` beside node.toml, so each has to be named only once. A
-    member that no target reaches is tried at the address from which it has joined, if it was invited here.
+    Targets are kept in the file `apply.targets` beside node.toml, so each has to be named only once.
+    `smtpmesh invite` adds the address from which a node joins. A node that has left or was forgotten is skipped.
 
     With `sudo smtpmesh apply`, ssh runs as the user who called sudo, and then as root. In a root shell, the order is
     reversed. `sudo --preserve-env=SSH_AUTH_SOCK` keeps that user's agent. If the user at a target cannot write to the
@@ -88,7 +87,8 @@ def apply(
     from smtp_edge.setup.apply.membership import Membership
     from smtp_edge.setup.apply.receiver import serve
     from smtp_edge.setup.apply.rollout import Rollout
-    from smtp_edge.setup.apply.targets import Target, parse_target, read_targets
+    from smtp_edge.setup.apply.search import Search, has_retired
+    from smtp_edge.setup.apply.targets import Target, parse_target, read_targets, record_answered
 
     if receive:
         serve(partial(_greet, config), partial(_reload, config))
@@ -98,26 +98,25 @@ def apply(
     listed = read_targets(own.config.parent)
     given = [parse_target(text, Path.cwd()) for text in targets]
     members = _list_members(config)
-    states = None if members is None else {member.node_id: member.state for member in members}
+    states = None if members is None else {item.node_id: item.state for item in members if not has_retired(item)}
     with contextlib.closing(Rollout(_say, Membership(read_location(config).cluster.ca, states))) as rollout:
+        search = Search(rollout, members, lambda target: target.build_command(ssh_words, remote_program), _echo)
         try:
-            for target in dict.fromkeys((own, *listed, *given)):
-                rollout.connect(target, target.build_command(ssh_words, remote_program), is_named=target in given)
-            guessed = _try_joined(config, members or (), rollout, {*listed, *given}, ssh_words, remote_program)
-            unreached = _list_unreached(members or (), rollout)
-            knows_others = listed or given or len(rollout.reached) > 1
-            if unreached and not knows_others:
-                raise ExplainedError(f"say once where to find {', '.join(unreached)}: smtpmesh apply [USER@]HOST...")
+            search.run(own, given, listed)
+            knows_others = given or any(node.target for node in listed)
+            if search.unreached and not knows_others:
+                missing = ", ".join(search.unreached)
+                raise ExplainedError(f"say once where to find {missing}: smtpmesh apply [USER@]HOST...")
             if not dry_run:
-                _remember(config, rollout, {*given, *guessed}.difference(listed))
+                answered = {name: receiver.target for name, receiver in rollout.reached.items()}
+                record_answered(config, {name: target for name, target in answered.items() if target != own})
             number = _change(config, rollout, undo=undo, force=force, dry_run=dry_run, asks=not yes)
         except (ExplainedError, OSError) as error:
             _fail_unchanged(error, rollout)
-    has_skipped = _report_skipped(config, members or (), rollout)
-    _exit_if_left_out(rollout, unreached)
+    _exit_if_left_out(rollout, search)
     if members is not None and not dry_run:
         _await_gossip(config, rollout.reached)
-    nodes = f"Only the nodes that were reached ({', '.join(rollout.reached)})" if has_skipped else "All nodes"
+    nodes = f"Only the nodes that were reached ({', '.join(rollout.reached)})" if search.is_in_doubt else "All nodes"
     click.echo(f"{nodes} accept the files. Nothing was changed." if dry_run else f"{nodes} have version {number}.")
 
 
@@ -128,68 +127,23 @@ def _split_ssh_command(command: str) -> list[str]:
         raise click.BadParameter(str(error), param_hint="--ssh") from None
 
 
-def _list_unreached(members: Sequence[pb.Node], rollout: Rollout) -> list[str]:
-    """Return the names of the present members of the cluster that were not found at any target."""
-    names = (member.name for member in members if member.state not in ("left", "revoked"))
-    return [name for name in names if name not in rollout.members]
-
-
-def _try_joined(
-    config: Path,
-    members: Sequence[pb.Node],
-    rollout: Rollout,
-    tried: Collection[Target],
-    ssh: Sequence[str],
-    program: str,
-) -> list[Target]:
-    """Look for the members that no target has reached at the addresses from which they joined. Return these targets."""
-    from smtp_edge.setup.apply.targets import read_joined
-
-    joined = read_joined(config.parent)
-    candidates = (joined[name] for name in _list_unreached(members, rollout) if name in joined)
-    targets = [target for target in dict.fromkeys(candidates) if target is not None and target not in tried]
-    for target in targets:
-        try:
-            rollout.connect(target, target.build_command(ssh, program), is_named=False)
-        except ExplainedError as error:  # the operator has not named this target, so it must not stop the others
-            click.echo(_printable(str(error)))
-    return targets
-
-
-def _report_skipped(config: Path, members: Sequence[pb.Node], rollout: Rollout) -> bool:
-    """Name the nodes that were invited here, but are neither members nor reached. Return True if there are any.
-
-    Such a node has never started, or has been forgotten since. The latter is no failure, and must get no secrets.
-    """
-    from smtp_edge.setup.apply.targets import JOINED_FILE, read_joined
-
-    names = [member.name for member in members]
-    known = {*rollout.reached, *names, *(re.sub(r"-\d+$", "", name) for name in names)}  # workers have a number
-    skipped = {name: target for name, target in read_joined(config.parent).items() if name not in known}
-    for name, target in skipped.items():
-        command = shlex.join(["smtpmesh", "apply", target.text if target else "./FOLDER"])
-        _say(name, f"was invited, but is not known to run, and is skipped; `{command}` brings it the files")
-    if skipped:
-        click.echo(f"If a node is gone for good, delete its lines in {config.with_name(JOINED_FILE)}.")
-    return bool(skipped)
-
-
 def _fail_unchanged(error: Exception, rollout: Rollout) -> NoReturn:
     """Report the error that has ended a rollout, with the nodes that may have changed all the same, and exit."""
     but = f", except perhaps {', '.join(rollout.doubtful)}" if rollout.doubtful else ""
     fail(_printable(f"{error}\nno node was changed{but}"), EXIT_NOT_DONE)
 
 
-def _exit_if_left_out(rollout: Rollout, unreached: Sequence[str]) -> None:
+def _exit_if_left_out(rollout: Rollout, search: Search) -> None:
     """Name the nodes that may still lack the change, and exit with 75 if there are any."""
-    for name in unreached:
+    for name in search.unreached:
         _say(name, "is a member, but was not reached at any target")
-    missed = ", ".join(dict.fromkeys((*rollout.doubtful, *(unreached or rollout.away))))
+    missed = ", ".join(dict.fromkeys((*rollout.doubtful, *search.list_left_out())))
     if missed:
-        advice = "run the command again when that is repaired"
-        if unreached:
-            advice += ". If apply.targets lacks a node, name it once: smtpmesh apply [USER@]HOST"
-        fail(_printable(f"left out: {missed}; {advice}"), EXIT_TRY_AGAIN)
+        lines = [f"left out: {missed}; run the command again when that is repaired"]
+        if search.unreached:
+            lines.append("if apply.targets lacks a node, name it once: smtpmesh apply [USER@]HOST")
+            lines.append("if a node will not come back: smtpmesh node forget NAME")
+        fail(_printable("\n".join(lines)), EXIT_TRY_AGAIN)
 
 
 def _change(config: Path, rollout: Rollout, *, undo: bool, force: bool, dry_run: bool, asks: bool) -> int:
@@ -229,6 +183,10 @@ def _say(node: str, text: str) -> None:
     click.echo(_printable(tidy_error_text(f"{node}: {text}")).replace(": \n", ":\n"))
 
 
+def _echo(text: str) -> None:
+    click.echo(_printable(tidy_error_text(text)))
+
+
 def _printable(text: str) -> str:
     """Replace the control characters in a text from another machine, which could change what the terminal shows."""
     return "".join(character if character.isprintable() or character == "\n" else "?" for character in text)
@@ -252,16 +210,6 @@ def _await_gossip(config: Path, changed: Collection[str]) -> None:
         if not any(item.cause == Cause.CONFIGURATION_DIFFERS and item.subject in changed for item in findings):
             return
         time.sleep(0.5)
-
-
-def _remember(config: Path, rollout: Rollout, new: Collection[Target]) -> None:
-    """Add the new targets at which a node has answered to the list. A mistyped one is thus not kept."""
-    from smtp_edge.setup.apply.targets import TARGETS_FILE
-    from smtp_edge.setup.operator_files import edit_text
-
-    answered = {name: receiver.target for name, receiver in rollout.reached.items() if receiver.target in new}
-    if lines := "".join(f"{target.text}  # {name!r}\n" for name, target in answered.items()):
-        edit_text(config.with_name(TARGETS_FILE), lambda text: text + lines, config=config)
 
 
 # -- the receiver ------------------------------------------------------------------------------------------------------

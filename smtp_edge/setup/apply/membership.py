@@ -25,7 +25,8 @@ SIGNED_BEFORE = b"\0smtpmesh apply v1\n"
 class Membership:
     """What the operator's node knows about the members. The constructor raises ExplainedError.
 
-    `states` has the state of each member by its node id, and is None if the node does not run.
+    `states` has the state of each member that has not left for good, by its node id. It is None if the node does not
+    run.
     """
 
     def __init__(self, ca: Path, states: Mapping[str, str] | None) -> None:
@@ -56,5 +57,5 @@ class Membership:
             if self._names.is_replaced(member):
                 return "was replaced by another machine"
         if self._states is not None and member.node_id not in self._states and not is_named:
-            return "is no member of the cluster; if it is new, name its target in the command"
+            return "is no member of the cluster, or has left it; if it is new, name its target in the command"
         return ""

@@ -30,7 +30,12 @@ IDLE_S_MAX = 1800
 """A receiver that gets no request for so long ends, so that a broken connection does not keep the folder locked."""
 LINE_BYTES_MAX = 1 << 30
 """The longest answer. One answer has the contents of all shared files."""
+STANDARD_ERROR = 2
 EXIT_SSH_FAILED = 255
+UNKNOWN_HOST_KEY = b"Host key verification failed"
+"""What OpenSSH writes if a host's key is unknown or has changed. Its exit code is the same for all failures."""
+LAST_ERRORS_S = 1.0
+"""How long the last errors of an ssh that has ended may take. A shared connection keeps their pipe open."""
 EXIT_REASONS = {
     2: "needs an upgrade: its smtpmesh has no `apply`",
     127: "lacks smtpmesh (see --remote-program), or lacks sudo while its folder is missing or not writable",
@@ -65,9 +70,10 @@ class Answer(Struct, frozen=True):
 class ConnectionLost(ExplainedError):
     """A receiver has ended or is silent. `code` is the exit code of its process."""
 
-    def __init__(self, code: int) -> None:
+    def __init__(self, code: int, *, lacks_host_key: bool = False) -> None:
         super().__init__(EXIT_REASONS.get(code, f"has ended without an answer (exit code {code})"))
         self.code = code
+        self.lacks_host_key = lacks_host_key
 
 
 def serve(greet: Callable[[], tuple[NodeFolder, Answer]], reload: Callable[[], list[str]]) -> None:
@@ -119,7 +125,11 @@ class Receiver:
     def __init__(self, target: Target, command: Sequence[str], user: str) -> None:
         """Start the process as `user`. Its errors go to the operator's terminal. Raises OSError."""
         self.target = target
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **_become(user))
+        pipe = subprocess.PIPE
+        self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, **_become(user))
+        self._lacks_host_key = False
+        self._errors = threading.Thread(target=self._pass_on_errors, daemon=True)
+        self._errors.start()
         self._input = cast(IO[bytes], self._process.stdin)
         self._output = cast(IO[bytes], self._process.stdout)
 
@@ -137,7 +147,8 @@ class Receiver:
                         return json.decode(line.removeprefix(PREFIX), type=Answer)
         finally:
             timer.cancel()
-        raise ConnectionLost(self.close())
+        code = self.close()
+        raise ConnectionLost(code, lacks_host_key=self._lacks_host_key)
 
     def close(self) -> int:
         """End the conversation, which removes the drafts and the lock, and return the exit code."""
@@ -147,7 +158,15 @@ class Receiver:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(ANSWER_S_MAX)
         self._process.kill()
+        self._errors.join(LAST_ERRORS_S)
         return self._process.wait()
+
+    def _pass_on_errors(self) -> None:
+        with cast(IO[bytes], self._process.stderr) as errors:
+            for line in errors:
+                self._lacks_host_key |= UNKNOWN_HOST_KEY in line
+                with contextlib.suppress(OSError):  # a lock of sys.stderr must not be held when Python exits
+                    os.write(STANDARD_ERROR, line)
 
 
 def list_ssh_users() -> list[str]:

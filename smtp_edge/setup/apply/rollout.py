@@ -16,6 +16,14 @@ THREADS_MAX = 32
 """The most receivers that are asked at the same time."""
 
 
+class SameNameError(ExplainedError):
+    """Two nodes of the cluster have one name."""
+
+
+class ForeignNodeError(ExplainedError):
+    """The node at a target belongs to another cluster."""
+
+
 class Rollout:
     """One run of `apply`. The first target is the operator's own node. `say` shows a line about a node.
 
@@ -31,8 +39,8 @@ class Rollout:
         self.members: set[str] = set()
         """The names by which gossip knows the reached nodes, which differ for nodes with several workers."""
         self._node_ids: dict[str, str] = {}
-        self.away: list[str] = []
-        """The targets that were not reached."""
+        self.away: list[Target] = []
+        """The targets that ssh has not reached."""
         self.doubtful: list[str] = []
         """The nodes that may have either version, because they failed while they were being changed."""
 
@@ -43,6 +51,7 @@ class Rollout:
         """
         challenge = secrets.token_bytes()
         users = list_ssh_users() if target.destination else [""]
+        lacks_host_key = False
         for user in users:
             try:
                 receiver = Receiver(target, command, user)
@@ -53,23 +62,27 @@ class Rollout:
             except (OSError, ConnectionLost) as error:
                 if not (isinstance(error, ConnectionLost) and error.code == EXIT_SSH_FAILED):
                     raise ExplainedError(f"{target.text}: {error}") from error
+                lacks_host_key = lacks_host_key or error.lacks_host_key
         else:
             as_whom = " and".join(f" as the user {user}" for user in users if user)
             self._say(target.text, f"is not reached, because ssh has failed{as_whom}; nothing is sent there")
-            self.away.append(target.text)
+            if lacks_host_key:
+                advice = f"run `ssh {target.destination} true` once, and accept the key if it is right"
+                self._say(target.text, f"ssh does not know this host's key; {advice}")
+            self.away.append(target)
             return
         if user:
             self._say(target.text, f"is reached by the ssh of the user {user}")
         _raise_refusals({target.text: proven})
         member = self._membership.identify(*proven.proof, challenge)
         if member is None:
-            raise ExplainedError(f"{target.text}: {greeting.name} belongs to another cluster")
+            raise ForeignNodeError(f"{target.text}: {greeting.name} belongs to another cluster")
         if objection := self._membership.find_objection(member, is_named=is_named):
             self._say(target.text, f"gets nothing, because {greeting.name} there {objection}")
             return
         if self._node_ids.setdefault(greeting.name, member.node_id) != member.node_id:
             other = self.reached[greeting.name].target.text
-            raise ExplainedError(f"{other} and {target.text} are two nodes with the name {greeting.name}; revoke one")
+            raise SameNameError(f"{other} and {target.text} are two nodes with the name {greeting.name}; revoke one")
         self.members.update(greeting.members)
         self.reached.setdefault(greeting.name, receiver)  # a list that all nodes use also has the own node
 
