@@ -22,6 +22,7 @@ from smtp_edge.core.queue.history_lines import NoticeLine
 from smtp_edge.tools.submit import build_message
 from tests.steady_loop import TidyLoop
 from tests.support.parts.listening import write_certificate
+from tests.support.servers.keeper import Keeper
 from tests.unit.smtp_edge.admin.views import Served
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
@@ -282,3 +283,39 @@ def test_waiting_does_not_succeed_for_mail_that_another_relay_has_taken_over(ser
 def test_waiting_does_not_succeed_if_the_server_names_no_queue_id() -> None:
     with serving(Script(final="250 Ok")) as server:
         assert send(server, "ann@example.org", "--wait").exit_code == 75
+
+
+ARCHIVED = (
+    b"X-Envelope-To: ann@example.org\r\nX-Envelope-To: blind@example.org\r\nReturn-Path: <>\r\nTo: ann\r\n\r\nHi\r\n"
+)
+
+
+@pytest.mark.parametrize(
+    ("words", "envelope"),
+    [
+        (["bob@example.org"], ["postmaster@localhost", "bob@example.org"]),
+        (["--envelope"], ["", "ann@example.org", "blind@example.org"]),
+        (["--envelope", "--from", "sue@example.net", "ann@example.org"], ["sue@example.net", "ann@example.org"]),
+    ],
+)
+def test_an_archived_file_is_sent_without_its_envelope(tmp_path: Path, words: list[str], envelope: list[str]) -> None:
+    (tmp_path / "a.eml").write_bytes(ARCHIVED)
+    with Keeper() as server:
+        assert send(server, "--file", str(tmp_path / "a.eml"), *words).exit_code == 0
+    (kept,) = server.messages
+    assert ([kept.sender, *kept.recipients], kept.data) == (envelope, b"To: ann\r\n\r\nHi\r\n")
+
+
+@pytest.mark.parametrize(
+    ("content", "words", "said"),
+    [(ARCHIVED, [], "name a recipient"), (b"To: ann\n\nHi\n", ["--envelope"], "begins with X-Envelope-To")],
+)
+def test_recipients_are_never_guessed(tmp_path: Path, content: bytes, words: list[str], said: str) -> None:
+    (tmp_path / "a.eml").write_bytes(content)
+    result = send(None, "--file", str(tmp_path / "a.eml"), *words)
+    assert (result.exit_code, said in result.stderr) == (2, True)
+
+
+def test_via_needs_no_configuration_if_the_node_is_named(tmp_path: Path) -> None:
+    result = send(None, "ann@example.org", "--via", "a", "--admin", f"unix:{tmp_path}/s", "--config", str(tmp_path))
+    assert (result.exit_code, "node.toml" in result.stderr) == (3, False)
