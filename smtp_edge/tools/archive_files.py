@@ -92,7 +92,8 @@ class ArchiveFolder:
     def _read_header(self, name: str) -> tuple[ArchivedEnvelope | None, str]:
         """Return the envelope and the Message-ID of a file."""
         with (self._folder / name).open("rb") as file:
-            envelope, header = split_envelope(b"".join(takewhile(lambda line: line.rstrip(b"\r\n"), file)))
+            lines = list(takewhile(lambda line: line.rstrip(b"\r\n"), file))
+        envelope, header = split_envelope(b"".join(lines))
         return envelope, find_message_id(header)
 
 

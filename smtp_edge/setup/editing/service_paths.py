@@ -103,7 +103,7 @@ def _find_bad_place(item: SettingPath, places: _Places) -> str:
     verb = {Kind.FILE: "read", Kind.PROGRAM: "run"}.get(item.kind, "use")
     for path in (Path(os.path.normpath(item.path)), Path(os.path.realpath(item.path))):
         is_own = path.is_relative_to(places.configuration) or path.is_relative_to(places.state)
-        if not is_own and any(map(path.is_relative_to, (places.old, *HIDDEN_FOLDERS))):
+        if not is_own and any(map(path.is_relative_to, (str(places.old), *HIDDEN_FOLDERS))):
             return f"{verb} {path}; {_advise_place(item)}"
     is_missing = item.path.is_relative_to(places.configuration) and not os.path.lexists(item.path)
     if is_missing and item.key != "cluster.revocations":
