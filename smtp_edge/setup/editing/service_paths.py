@@ -70,7 +70,8 @@ def _is_path(item: SettingPath, old_folder: Path) -> bool:
         return True
     if not item.path.is_absolute():
         return os.path.isfile(old_folder / item.path) if item.kind is Kind.ARGUMENT else bool(item.path.parts)
-    return len(item.path.parts) > 1 and os.path.exists(Path(*item.path.parts[:3]))
+    first_parts = item.path.parts[: 2 if item.kind is Kind.OTHER else 3]  # a word in other text needs more evidence
+    return len(first_parts) > 1 and os.path.exists(Path(*first_parts))
 
 
 def _find_fault(item: SettingPath, places: _Places) -> str:
@@ -87,6 +88,8 @@ def _find_fault(item: SettingPath, places: _Places) -> str:
         return fault
     if item.kind is Kind.PROGRAM:
         return _find_fault_of_program(item, places)
+    if item.kind is Kind.OTHER and not os.path.exists(path):  # a sink does not create the top of its folders
+        return f"find {path}; it must exist, and the user {ACCOUNT} must be allowed to enter the folders above it"
     if _is_written(item):
         folder = path.parent if item.kind is Kind.CREATED else path
         return _find_fault_of_writing(folder, places) or _find_fault_of_writing(path, places)
