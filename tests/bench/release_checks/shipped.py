@@ -36,6 +36,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from deploy import release
 from deploy.release import PARTS, Build
+from deploy.version import ROOT
 from tests.bench.lab import kubernetes
 from tests.bench.lab.kubernetes import WAIT_S, TrialError, run, wait_for
 from tests.bench.release_checks.upgrade import APT, VENV, WAYS, Machine, make_machine
@@ -227,7 +228,7 @@ def try_debian(build: Build) -> None:
 
 
 def try_installer(server: Server, installer: str) -> None:
-    """Install from a checkout, fail to upgrade for two reasons, and upgrade."""
+    """Install from a checkout, fail to upgrade for two reasons, upgrade, and remove everything."""
     server.run(installer)
     server.create_node()
     pid = server.show("MainPID")
@@ -244,6 +245,11 @@ def try_installer(server: Server, installer: str) -> None:
     check("it restarts nothing", server.show("MainPID") == pid)
     server.run("systemctl try-restart 'smtpmesh*'")
     server.check_restarted(pid, "the new program runs")
+    wait_for("the authority", lambda: is_listening(7900))
+    section = (ROOT / "docs/install.md").read_text("utf-8").partition("## Remove everything")[2]
+    server.run(" && ".join(section.partition("```sh\n")[2].partition("\n```")[0].splitlines()))
+    left = server.run("pgrep -a smtpmesh; getent passwd smtpmesh; find /etc /opt /usr /var -name 'smtpmesh*'")
+    check(f"the manual's commands remove everything{left}", not left)
 
 
 def try_units(server: Server) -> None:
