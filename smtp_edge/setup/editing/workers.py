@@ -6,7 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.text_files import read_text
+from smtp_edge.config.text_files import explain_unreadable, read_text
 from smtp_edge.config.toml_file import parse_toml
 from smtp_edge.setup.editing.editor import EditError, Editor
 from smtp_edge.setup.new_node.certificates import issue_for_workers
@@ -42,6 +42,8 @@ def _read_node_section(config: Path) -> tuple[str, dict[str, Any]]:
     try:
         text = read_text(config)
         node = parse_toml(text).get("node")
+    except PermissionError as error:
+        raise ProvisionError(f"{config}: {explain_unreadable(error)}") from error
     except OSError as error:
         raise ProvisionError(f"{config}: {error.strerror}; --config names the node's file") from error
     except ValueError as error:
