@@ -115,10 +115,12 @@ class Search:
             if is_skipped and node.name not in self._rollout.reached:
                 skipped.setdefault(node.name, node)
         for name, node in skipped.items():
-            state = "was invited, but is not known to run" if node.is_invited else "is no member any more"
             place = node.target.text if node.target is not None else "./FOLDER"
-            command = shlex.join(["smtpmesh", "apply", place])
-            self._say(f"{name}: {state}, and is skipped; `{command}` brings it the files")
+            if node.is_invited:
+                advice = f"`{shlex.join(['smtpmesh', 'apply', place])}` brings it the files"
+                self._say(f"{name}: was invited, but is not known to run, and is skipped; {advice}")
+            else:
+                self._say(f"{name}: is no member any more, so {place} is skipped")
         named = {node.target for node in listed if node.name}
         has_silent_target = not named.issuperset(self._rollout.away) and not self.list_left_out()
         self.is_in_doubt = has_silent_target or any(node.is_invited for node in skipped.values())
