@@ -23,10 +23,10 @@ from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, f
 from smtp_edge.cli.shared.endpoints import locate, read_location
 
 if TYPE_CHECKING:
+    from smtp_edge.cli.operate.apply_search import Search
     from smtp_edge.setup.apply.node_folder import NodeFolder
     from smtp_edge.setup.apply.receiver import Answer
     from smtp_edge.setup.apply.rollout import Rollout
-    from smtp_edge.setup.apply.search import Search
 
 GOSSIP_MAX_S = 35.0
 """After several changes in a row, gossip holds back a node's record for up to 30 seconds."""
@@ -84,10 +84,10 @@ def apply(
 
     The exit code is 1 if the change was refused, and 75 if a node still lacks it.
     """
+    from smtp_edge.cli.operate.apply_search import Search, has_retired
     from smtp_edge.setup.apply.membership import Membership
     from smtp_edge.setup.apply.receiver import serve
     from smtp_edge.setup.apply.rollout import Rollout
-    from smtp_edge.setup.apply.search import Search, has_retired
     from smtp_edge.setup.apply.targets import Target, parse_target, read_targets, record_answered
 
     if receive:
