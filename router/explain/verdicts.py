@@ -130,8 +130,6 @@ def _ask_gate(case: Case, link: MeasuredLink) -> Judgement | None:
     words = str(bar)
     if bar.until is not None:
         words += f", next trial in {max(0.0, bar.until - case.now):.1f} s"
-    if bar.reason is gate.AWAITS_PROBE:  # the hop is down until the probe shows otherwise
-        return Judgement(CandidateVerdict.EDGE_DOWN, words)
     return Judgement(bar.reason.verdict, words)
 
 

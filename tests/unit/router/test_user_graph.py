@@ -58,14 +58,6 @@ def test_a_dead_node_has_no_edges(class_id: str) -> None:
     assert list(engine.graph(class_id, now=2.0).out_edges(TWO)) == []
 
 
-def test_a_dead_host_is_down_while_a_probe_tests_it() -> None:
-    engine = engine_with()
-    engine.record(AttemptOutcome(host("a"), OutcomeKind.CONNECT_FAILED, began=0.0, probe=True), CLASS, now=0.1)
-    engine.on_timer(60.0)
-    assert engine.link(host("a")).awaits_probe
-    assert [candidate.verdict for candidate in engine.row(CLASS, 60.0).decision.candidates] == ["edge-down"]
-
-
 @pytest.mark.parametrize("class_id", ["", CLASS])
 def test_the_graph_has_the_ends_but_not_the_edge_of_an_unusable_link(class_id: str) -> None:
     engine = engine_with(record(2, [link(host("b"), LinkStatus.DOWN), link(peer(3))]), record(3, no_transit=True))
