@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import tempfile
 import time
@@ -15,6 +14,7 @@ import pytest
 
 from smtp_edge.admin.client import cluster as admin
 from smtp_edge.testing.faults import Faults
+from smtp_edge.testing.log_reader import LogReader
 from smtp_edge.tools.demo.cluster import Cluster
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Nodes
@@ -40,7 +40,7 @@ def read_console(cluster: Cluster, address: str) -> str:
 
 
 def read_log(cluster: Cluster, relay: str) -> str:
-    lines = [json.loads(line) for line in cluster.logs()[relay].read_text().split("\n")[:-1]]
+    lines = LogReader(relay, cluster.logs()[relay]).read()
     waits = [line["reason"] for line in lines if line["event"] == "delivery.waits"]
     replies = [f"{line['next_hop']} {line.get('reply')}" for line in lines if line["event"] == "attempt"]
     return "; and ".join(waits + replies)
