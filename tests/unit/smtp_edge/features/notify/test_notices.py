@@ -4,7 +4,7 @@ import pytest
 
 from smtp_edge.simulation import HostReply
 from tests.long_form import for_release
-from tests.unit.smtp_edge.simulation.notified import Receiver
+from tests.unit.smtp_edge.features.notify.notified import Receiver
 
 pytestmark = pytest.mark.slow
 
