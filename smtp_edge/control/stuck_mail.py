@@ -47,7 +47,11 @@ CAUSES = {
 }
 WITHOUT_WAY_OUT = frozenset({Stuck.EXITS_REFUSE, Stuck.ADDRESS_BLOCKED})
 """The kinds of refused mail that no exit will take, which are therefore critical."""
-ON_PURPOSE = (Holder.OPERATOR, Holder.SINK)
+NOTED_HOLDS = {
+    Cause.MAIL_HELD: ((Holder.OPERATOR, Holder.SINK), "held by an operator or a sink"),
+    Cause.BOUNCE_HELD: ((Holder.UNTOLD,), "held because mail has failed and its bounce cannot be delivered"),
+}
+"""The holds that are only notes. A warning of held bounces would never end for a sender such as noreply@."""
 
 
 async def watch_stuck_mail(context: Context, wake_for_server: Callable[[str], None]) -> None:
@@ -94,16 +98,13 @@ async def _report(context: Context, problems: set[tuple[Cause, str]], wake_for_s
         context.problems.clear(cause, key)
     problems.clear()
     problems.update(current)
-    held = 0
-    for holds, count in (await context.store.count_held()).items():
-        if any(hold.holder in ON_PURPOSE for hold in holds):
-            held += count
-    if held:
-        context.problems.show(
-            Cause.MAIL_HELD, "", f"{held} held by an operator or a sink (`smtpmesh queue --state held`)"
-        )
-    else:
-        context.problems.clear(Cause.MAIL_HELD)
+    held = await context.store.count_held()
+    for cause, (holders, words) in NOTED_HOLDS.items():
+        total = sum(count for holds, count in held.items() if any(hold.holder in holders for hold in holds))
+        if total:
+            context.problems.show(cause, "", f"{total} {words} (`smtpmesh queue --state held`)")
+        else:
+            context.problems.clear(cause)
     return bool(counts or held)
 
 

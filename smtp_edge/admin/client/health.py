@@ -195,7 +195,9 @@ def _read_route(class_id: str, hops: Sequence[pb.NextHop], backlog: pb.ClassBack
 def show_finding(finding: Finding) -> dict[str, Any]:
     """Return a finding as a JSON object, for `health --json` and the console."""
     since = finding.since.isoformat(timespec="seconds").replace("+00:00", "Z") if finding.since is not None else ""
-    return asdict(finding) | {
+    fields = asdict(finding)
+    del fields["variant"], fields["failures"]  # only a node's own notices use them
+    return fields | {
         "level": finding.level.word,
         "text": finding.describe(),
         "since": since,

@@ -210,7 +210,7 @@ FAILING_TESTS = {
 JUDGE_BUGS: dict[str, Sequence[Patch]] = {
     "dead_node_unnamed": [Patch(judge._judge_members, "member.state in AWAY", "False")],
     "deferrals_unnamed": [Patch(Deferrals.add, "|= is_sure", "&= is_sure")],
-    "held_mail_unnamed": [Patch(stuck_mail._report, "hold.holder in ON_PURPOSE", "False")],
+    "held_mail_unnamed": [Patch(stuck_mail._report, "hold.holder in holders", "False")],
     "stop_is_a_warning": [Patch(judge._stop, "level=CRITICAL", "level=WARNING")],
     "other_relays_overlooked": [Patch(judge._has_way, "route.is_relayed or ", "")],
     "left_node_is_missed": [Patch(judge._describe_member, "is MemberState.UNREACHABLE", "in AWAY")],
