@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding, Variant
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.control.shared_facts.journal import Fact, decode_body
 
@@ -139,7 +139,9 @@ class Blocklists:
         for host, listing in self.listings.items():
             text = f"{host} is on a blocklist, as reports from several domains show; {_describe_effect(listing)}"
             advice = "# Ask the provider to have its addresses delisted, or to send your mail from others."
-            yield Finding(Cause.EXIT_LISTED, host, WARNING, tidy_line(f"{text}: {listing.words}"), advice)
+            text = tidy_line(f"{text}: {listing.words}")
+            variant = Variant.ON_TRIAL if listing.is_on_trial else Variant.USUAL
+            yield Finding(Cause.EXIT_LISTED, host, WARNING, text, advice, variant=variant)
 
     def _group_blamed(self) -> dict[str, list[HostCounts]]:
         """Return the counts of all nodes for each host that any report blames."""
