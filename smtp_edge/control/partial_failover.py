@@ -34,6 +34,12 @@ _PARTICULAR = re.compile(r"[@\d]")
 """Finds what marks a word as an address or an id, in which equal replies differ."""
 
 
+class LastMove(NamedTuple):
+    at: float
+    share: float
+    """The share of the host's recent mail that has moved."""
+
+
 class _Refusal(NamedTuple):
     recipient: str
     reply: str
@@ -117,6 +123,15 @@ class PartialFailovers:
                 host.moves.append(_Move(self._now(), refusal.reply, name))
                 host.taken_since_move = 0
 
+    def find_last_move(self, name: str) -> LastMove | None:
+        """Return when a message has last moved from a host, or None if none has."""
+        host = self._hosts.get(name)
+        if host is None or not host.moves:
+            return None
+        moved = sum(minute.moved for minute in host.minutes)
+        offered = sum(minute.offered for minute in host.minutes)
+        return LastMove(host.moves[-1].at, max(MOVED_SHARE_MIN, moved / max(1, moved, offered)))
+
     def list_findings(self) -> Iterator[Finding]:
         """Yield a warning for each host that has lately left too much of its mail to others."""
         now = self._now()
@@ -128,9 +143,14 @@ class PartialFailovers:
                 yield Finding(Cause.PARTIAL_FAILOVER, name, WARNING, tidy_line(text))
 
 
-def _counts(reading: Reading) -> bool:
+def may_blame_host(reading: Reading) -> bool:
+    """Return False for the refusals that a working host gives too: of rates, of sizes, by greylisting, to strangers."""
     is_ordinary = reading.about in ABOUT_A_LIMIT or reading.about is About.SIZE or reading.is_greylisting
-    return not (is_ordinary or reading.of_stranger or reading.stage is Stage.CONNECT)
+    return not (is_ordinary or reading.of_stranger)
+
+
+def _counts(reading: Reading) -> bool:
+    return may_blame_host(reading) and reading.stage is not Stage.CONNECT
 
 
 def _has_recovered(host: _Host, now: float) -> bool:

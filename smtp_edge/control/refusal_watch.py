@@ -19,7 +19,7 @@ from router.health.faults import Fault, Scope
 from router.health.streaks import Streak
 from router.reading import About
 from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
+from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding, Variant
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.replies.reader import suggest_entry
 from smtp_edge.base.storage.errors import StoreError
@@ -95,7 +95,9 @@ def _describe_refusals(hop: Hop, faults: Sequence[Fault]) -> Iterator[Finding]:
         names = _join_names([_name_sender(name, own) for name, own in held])
         _, own = held[-1]
         text = f"{hop.name} refuses mail from {names}: {own.cause}"
-        yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own))
+        blames_sender = own.cause is not None and own.cause.reading.about is About.SENDER
+        variant = Variant.USUAL if blames_sender else Variant.UNEXPLAINED
+        yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own), variant=variant)
     elif streak is not None and streak.is_long and streak.refused:
         last = next(reversed(streak.refused.values()))
         text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
@@ -111,7 +113,7 @@ def find_paced_senders(senders: DeferredSenders, waiting_classes: Collection[str
     for domain, paced in by_domain.items():
         names = _join_names([sender.address or "<>" for sender in paced])
         text = f"{domain} defers most mail from {names}, which is slowed down: {paced[-1].reply}"
-        yield Finding(Cause.SENDER_REFUSED, domain, WARNING, tidy_line(text))
+        yield Finding(Cause.SENDER_REFUSED, domain, WARNING, tidy_line(text), variant=Variant.AT_MX)
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -24,6 +24,7 @@ from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.features.canary.canaries import Canaries
 from smtp_edge.features.copies.second_copies import SecondCopies
 from smtp_edge.features.feedback.switch import FeedbackSwitch
+from smtp_edge.features.notify.notifier import Notifier
 from smtp_edge.features.senders.control import SenderControl
 from smtp_edge.node.events import EventFeed
 from smtp_edge.node.world import World
@@ -47,6 +48,7 @@ class Parts(Protocol):
     gossip: Gossip
     hostname: str
     inbound: Inbound
+    notifier: Notifier
     overload: OverloadMonitor
     overrides: Overrides
     partial_failovers: PartialFailovers

@@ -109,7 +109,7 @@ def _end(report: HealthReport, *, as_json: bool) -> NoReturn:
 
 def _list_details(finding: Finding, status_line: str) -> Iterator[str]:
     """Yield the lines of a finding: its name, its text unless the status line has all of it, and what to do."""
-    from smtp_edge.features.notify.wording import find_step
+    from smtp_edge.features.notify.words import find_step
 
     yield _clean_for_nagios(name_finding(finding))
     text = _clean_for_nagios(finding.text, TEXT_BYTES_MAX)

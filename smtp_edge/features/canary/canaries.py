@@ -30,7 +30,6 @@ from router.links.measured_link import MeasuredLink
 from router.policy import Submission
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.config.settings import Settings
@@ -43,7 +42,7 @@ from smtp_edge.features.canary.findings import build_command, judge_canaries
 from smtp_edge.features.canary.message import READ_BYTES_MAX, Token, build_canary, find_sighting
 from smtp_edge.features.canary.outages import strike_off, update_outages
 from smtp_edge.features.canary.plan import Plan, build_plan
-from smtp_edge.features.canary.post import Post
+from smtp_edge.features.canary.post import Post, Rejection
 from smtp_edge.features.canary.reader import MailboxReader
 from smtp_edge.features.canary.record import (
     MISSING_MIN,
@@ -112,7 +111,6 @@ class Canaries:
         """The last report of each other node, by node id."""
         self._known_keys: tuple[str, ...] = ()
         """The keys of former processes of the cluster, and then those of the present ones."""
-        self._refusals: dict[str, str] = {}
         self._set_aside: set[str] = set()
         self._timings: list[Timing] = []
         self._saved: object = None
@@ -137,7 +135,6 @@ class Canaries:
             self.outages = saved.outages
         self._settings = settings
         self._names = {host.name for host in settings.list_canary_hosts()}
-        self._refusals.clear()
         self._reader.configure(settings if may_read else None)
         admissions = self._context.hooks.admit
         admissions.attach(self, when=False)
@@ -256,8 +253,7 @@ class Canaries:
         silent_s = _measure_silence(standing, now) if settings.canary.own_address else 0.0
         reports = {node: report for node, (_, report) in self._reports.items() if node in standing.heard_at}
         self._update_hosts(settings, reports.values())
-        if settings.canary.imap:
-            self._remember_keys()
+        self._remember_keys()
         # Each job falls to the node with the lowest node id that offers to do it.
         ahead = [report for node, report in reports.items() if node < self._context.node_id]
         self._reader.is_wanted = not any(report.reads for report in ahead)
@@ -271,8 +267,6 @@ class Canaries:
             watch = self._watches[name]
             record = watch.review(self._list_others(name), plan, now, silent_s=silent_s)
             self._records[name] = self._count_taken(record, watch.count_taken(accepted[name]))  # for a new verdict
-            if name not in links or name in sent_by_others:
-                self._refusals.pop(name, None)
             if name in links:
                 self._send_due(settings, links[name], plan, now, is_sender=name not in sent_by_others)
 
@@ -356,15 +350,23 @@ class Canaries:
         sender = next(host.canary_from for host in settings.smart_host if host.name == name) or settings.canary.from_
         for canary in canaries:
             content = build_canary(name, replace(canary, sent_ms=self._wall_ms()), self._key, sender, to)
-            reason = await self._post.send(link, sender, to, content)
+            rejection = await self._post.send(link, sender, to, content)
             # Event canary.sent: A canary was offered to a smart host. `refusal` is empty if the host accepted it.
-            log.info("canary.sent", host=name, number=canary.number, refusal=reason)
-            if not reason or self._records[name].last is None:  # a host that has delivered none is only warned of
+            log.info("canary.sent", host=name, number=canary.number, refusal=rejection.words if rejection else "")
+            record = self._records[name]
+            if rejection is None or record.last is None:  # a host that has delivered none is only warned of
                 self._watches[name].note_accepted(canary.number, self._context.now())
-            if reason:
-                self._refusals[name] = tidy_line(reason)
+            if rejection is not None:
+                self._note_rejection(link, replace(canary, sent_ms=self._wall_ms()), rejection)
                 return
-            self._refusals.pop(name, None)
+            self._records[name] = record.with_acceptance(canary.number)
+
+    def _note_rejection(self, link: MeasuredLink, canary: Canary, rejection: Rejection) -> None:
+        """Record that a host has not accepted a canary, unless a used-up quota explains that."""
+        if link.limiter is None or not link.limiter.is_out_of_quota:
+            name = link.hop.name
+            self._records[name] = self._records[name].with_refusal(canary, rejection.blame, rejection.words)
+            self._news.set()
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
@@ -396,16 +398,16 @@ class Canaries:
         if sighting is None:
             return NO_CANARY
         if message.envelope.sender and not sighting.is_answer:
-            self._note_arrival(sighting.token, False, self._context.node_id)
+            self._note_arrival(sighting.token, receiver=self._context.node_id)
         return TAKEN
 
     def _is_own(self, token: Token) -> bool:
         """Return True if a present or former process of this cluster has signed a token. Any thread may call this."""
         return token.find_host(list(self._records), self._known_keys) is not None
 
-    def _note_arrival(self, token: Token, is_junk: bool, receiver: str = "") -> None:
+    def _note_arrival(self, token: Token, *, is_junk: bool = False, is_timed: bool = True, receiver: str = "") -> None:
         """Record the arrival of a canary, unless it is forged or has arrived before."""
-        name = token.find_host(self._records, self._list_keys())
+        name = token.find_host(self._records, {*self._list_keys(), *self._known_keys})
         if name is None:
             return
         self._note_found(name, token.canary.number)
@@ -413,6 +415,8 @@ class Canaries:
             return
         took_ms = max(0, self._wall_ms() - token.canary.sent_ms)
         self._records[name] = self._records[name].with_arrival(Arrival(token.canary, took_ms, receiver, is_junk))
+        if not is_timed:
+            self._records[name] = self._records[name].merge(HostRecord(untimed=token.canary.number))
         self.round_trips[name].add(took_ms / 1000)
         # Event canary.arrived: A valid canary has come back for the first time.
         log.info("canary.arrived", host=name, number=token.canary.number, round_trip_s=took_ms / 1000, junk=is_junk)
@@ -440,6 +444,27 @@ class Canaries:
         """Return the last canary that has come back through each smart host of this node's configuration."""
         return {name: record.last for name, record in self._records.items() if record.last and name in self._names}
 
+    def find_punctual_s(self, name: str) -> float | None:
+        """Return when a host was sent its newest canary, in Unix seconds, if that was punctual and none is missing.
+
+        Otherwise return 0, or None if the host gets no canaries.
+        """
+        if name not in self._names:
+            return None
+        record = self._records.get(name, HostRecord())
+        is_good = record.works and record.newest == record.newest_punctual
+        return record.last.canary.sent_ms / 1000 if record.last is not None and is_good else 0.0
+
+    def list_missing(self) -> list[str]:
+        """Return the smart hosts whose canaries are missing."""
+        return [name for name, record in self._records.items() if record.missing >= MISSING_MIN]
+
+    def find_lost_mail(self, name: str, since_s: float) -> str:
+        """Return the command that lists the mail which a host may have lost since a Unix time, or an empty string."""
+        own = (outage for outage in self.outages if outage.host == name and outage.awaited != frozenset())
+        recent = [outage for outage in own if not 0 < outage.until_ms < 1000 * since_s]
+        return build_command(name, recent[0].since_ms, recent[-1].until_ms) if recent else ""
+
     def list_findings(self) -> list[Finding]:
         """Return the findings about the smart hosts of this node's configuration."""
         if self._settings is None:
@@ -450,8 +475,10 @@ class Canaries:
         others = standing.heard_at.keys() - self._reports.keys() if self._set_aside else ()
         unaware = sorted(map(self._gossip.name_of, others))
         unheard = sorted(map(self._gossip.name_of, _find_lost(standing))) if canary.own_address else []
+        reports = (report for node, (_, report) in self._reports.items() if node in standing.heard_at)
+        out_of_use = self._names.difference(self._find_links(), *(report.sends for report in reports))
         wall_ms = self._wall_ms()
-        return list(judge_canaries(records, canary, wall_ms, refusals=self._refusals, unaware=unaware, unheard=unheard))
+        return list(judge_canaries(records, canary, wall_ms, unaware=unaware, unheard=unheard, out_of_use=out_of_use))
 
     def _wall_ms(self) -> int:
         return int(1000 * self._context.clock().timestamp())

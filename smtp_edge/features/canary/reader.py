@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.monitoring.findings import Cause
@@ -27,9 +27,14 @@ KEPT_TIMEOUTS = 2
 """A canary is deleted from the mailbox when it is this many times as old as `canary.timeout_s`."""
 
 
+class OnFound(Protocol):
+    def __call__(self, token: Token, *, is_junk: bool, is_timed: bool) -> None: ...
+
+
 class MailboxReader:
     """Passes the canaries in the mailbox to `on_found`, each with whether it is in the junk folder.
 
+    `is_timed` is False for a canary that may have waited in the mailbox while this node did not read it.
     `is_own` says whether this cluster has signed a token, and is called in another thread.
     """
 
@@ -37,7 +42,7 @@ class MailboxReader:
         self,
         outbound: Outbound,
         problems: Problems,
-        on_found: Callable[[Token, bool], None],
+        on_found: OnFound,
         is_own: Callable[[Token], bool],
         clock: Callable[[], datetime],
     ) -> None:
@@ -51,6 +56,8 @@ class MailboxReader:
         """Whether no node with a lower node id can read the mailbox."""
         self.can_read = False
         """Whether this node has a mailbox, and its last visit has not failed."""
+        self._has_gap = True
+        """Whether the mailbox has not been read at the time of the last visit."""
 
     def configure(self, settings: Settings | None) -> None:
         """Set the settings for the next `run`, or None if this process does not read."""
@@ -76,6 +83,7 @@ class MailboxReader:
                     pause_s = await self._visit(settings, mailbox, pause_s) or usual_s
                 else:
                     mailbox.close()
+                    self._has_gap = True
                     self._show("")
                     pause_s = usual_s
                 await asyncio.sleep(pause_s)
@@ -98,11 +106,13 @@ class MailboxReader:
             canaries = await mailbox.visit(secret, is_spent)
         except (MailboxError, TokenFault, TextFileError, OSError) as error:
             self._show(f"the canaries' mailbox at {canary.imap} cannot be read: {describe_error(error)}")
+            self._has_gap = True
             is_login = isinstance(error, MailboxError) and error.is_login
             return canary.interval_s if is_login else min(2 * last_pause_s, canary.interval_s)
         self._show("")
         for token, is_junk in canaries:
-            self._on_found(token, is_junk)
+            self._on_found(token, is_junk=is_junk, is_timed=not self._has_gap)
+        self._has_gap = False
         return None
 
     async def _get_secret(self, settings: Settings) -> str:

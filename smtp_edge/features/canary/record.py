@@ -7,6 +7,7 @@ host are numbered, and decisions compare these numbers instead of times, which c
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Collection
 from datetime import datetime
@@ -24,6 +25,8 @@ ARRIVALS_TO_RETURN = 2
 """A host that is set aside or late returns after this many good canaries that were sent after the verdict."""
 MISSING_MIN = 3
 """Canaries count as missing when this many in a row have stayed away. Single ones get lost by chance."""
+JUNK_MIN = 2
+"""This many canaries in a row in the junk folder are a warning. Filters misjudge single ones."""
 TRACKED_MAX = 40
 """The most canaries of an outage whose late arrival is recorded. After a longer one, mail counts as possibly lost."""
 REMEMBERED_MS = 86_400_000
@@ -31,7 +34,8 @@ REMEMBERED_MS = 86_400_000
 
 Count = Annotated[int, Meta(ge=0, lt=2**44)]
 """A number of a canary, a count, or a Unix time in milliseconds."""
-Text = Annotated[str, Meta(max_length=200)]
+TEXT_CHARACTERS_MAX = 200
+Text = Annotated[str, Meta(max_length=TEXT_CHARACTERS_MAX)]
 
 
 class Canary(Struct, frozen=True, order=True, array_like=True):
@@ -49,6 +53,26 @@ class Arrival(Struct, frozen=True, order=True, array_like=True):
     receiver: Text = ""
     """The node id of the node whose listener took the canary; empty if it was read from the mailbox."""
     is_junk: bool = False
+
+
+class Blame(enum.IntEnum):
+    """What is known about why a host has not accepted a canary. The values are stored."""
+
+    NO_REPLY = 0
+    CANARY = 1
+    """The host has refused the canary, and may well accept other mail."""
+    ALL_MAIL = 2
+    """The reply blames the account or the host, which has taken no other mail since it began to refuse canaries."""
+
+
+class Refusal(Struct, frozen=True, order=True, array_like=True):
+    """The last canary that a host has not accepted."""
+
+    canary: Canary
+    first: Count
+    """The number of the first canary since which the host has accepted none."""
+    blame: Blame
+    words: Text
 
 
 class CanaryVerdict(Struct, frozen=True, array_like=True):
@@ -118,6 +142,25 @@ class HostRecord(Struct, frozen=True, array_like=True):
     """The value of `late_after` when the host last ceased to be late."""
     used_after: Count = 0
     """The highest number of a canary after which the host has accepted other mail."""
+    refusal: Refusal | None = None
+    accepted: Count = 0
+    """The number of the first canary that the host has accepted after its last refusal."""
+    not_junk: Count = 0
+    """The highest number of a canary that has arrived outside the junk folder."""
+    untimed: Count = 0
+    """The highest number of a canary that may have lain in the mailbox while nobody read it."""
+
+    @property
+    def open_refusal(self) -> Refusal | None:
+        """The last refusal, unless the host has accepted a canary since."""
+        is_open = self.refusal is not None and self.refusal.canary.number > max(self.accepted, self.newest)
+        return self.refusal if is_open else None
+
+    @property
+    def junk_count(self) -> int:
+        """How many canaries in a row have gone to the junk folder."""
+        is_junk = self.last is not None and self.last.is_junk
+        return sum(number > self.not_junk for number in self.arrived) if is_junk else 0
 
     @property
     def newest_punctual(self) -> int:
@@ -144,7 +187,7 @@ class HostRecord(Struct, frozen=True, array_like=True):
         """Whether the host has taken no mail since its last canary, and no decision waits for the next one."""
         is_new = self.last is None and self.sent.number < MISSING_MIN
         is_on_trial = is_new or self.is_late or self.is_set_aside
-        return self.used_after < self.sent.number and not is_on_trial
+        return self.used_after < self.sent.number and not is_on_trial and self.open_refusal is None
 
     @property
     def newest(self) -> int:
@@ -173,7 +216,19 @@ class HostRecord(Struct, frozen=True, array_like=True):
 
     def with_arrival(self, arrival: Arrival) -> HostRecord:
         """Return the record with the arrival of a canary."""
-        return self.merge(HostRecord(arrival.canary, (arrival.canary.number,), arrival))
+        number = arrival.canary.number
+        return self.merge(HostRecord(arrival.canary, (number,), arrival, not_junk=0 if arrival.is_junk else number))
+
+    def with_refusal(self, canary: Canary, blame: Blame, words: str) -> HostRecord:
+        """Return the record in which the host has not accepted a canary."""
+        first = self.open_refusal.first if self.open_refusal is not None else canary.number
+        if self.used_after >= first:
+            blame = min(blame, Blame.CANARY)
+        return self.merge(HostRecord(refusal=Refusal(canary, first, blame, words[:TEXT_CHARACTERS_MAX])))
+
+    def with_acceptance(self, number: int) -> HostRecord:
+        """Return the record in which the host has accepted a canary."""
+        return self if self.open_refusal is None else self.merge(HostRecord(accepted=number))
 
     def with_found(self, numbers: Collection[int]) -> HostRecord:
         """Return the record whose verdict knows that these canaries have arrived."""
@@ -187,6 +242,8 @@ class HostRecord(Struct, frozen=True, array_like=True):
         record = self.with_found(self.arrived)
         if self.last is not None and self.last.took_ms <= 1000 * timeout_s:
             record = record.merge(HostRecord(punctual=(self.newest,)))
+        if self.last is not None and not self.last.is_junk:
+            record = replace(record, not_junk=self.newest)
         latest = record.arrived[-ARRIVALS_TO_RETURN:]
         good_count = sum(number > record.late_after and number in record.punctual for number in latest)
         if good_count == ARRIVALS_TO_RETURN:
@@ -229,6 +286,10 @@ class HostRecord(Struct, frozen=True, array_like=True):
             max(self.late_after, other.late_after),
             max(self.forgiven, other.forgiven),
             max(self.used_after, other.used_after),
+            max(filter(None, (self.refusal, other.refusal)), default=None),
+            max(self.accepted, other.accepted),
+            max(self.not_junk, other.not_junk),
+            max(self.untimed, other.untimed),
         )
 
 

@@ -55,7 +55,8 @@ class Watch:
         self._follow_arrivals(before, record)
         if len(self._marks) < MARKS_MAX:
             self._marks.setdefault(record.sent.number, accepted)
-        if accepted != self._accepted and plan.idle_interval_s:
+        is_use_of_interest = plan.idle_interval_s or record.open_refusal is not None
+        if accepted != self._accepted and is_use_of_interest:
             self._record = replace(record, used_after=record.sent.number)
         self._accepted = accepted
 

@@ -1,8 +1,11 @@
 """Tells people when a warning begins, gets worse and ends. Manual: docs/notices.md.
 
     incidents    turns the findings of all nodes into incidents, and says what a target has not been told yet
+    needs        the evidence that ends the trouble of a smart host
+    successes    finds that evidence in one node
     board        what a node advertises by gossip: its findings, and what each target has been told
     schedule     when a node sends to a target
+    words        the title and the next step for each cause
     wording      the text of a notice, with the ways of the mail from `outlook`
     mailbox      sends a notice by mail
     urls         sends a notice to a URL, through the program `apprise_call`

@@ -8,18 +8,33 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import signal
+import ssl
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+from smtp_edge.config.values.endpoints import is_loopback
+
+if TYPE_CHECKING:
+    import apprise
 
 LIFETIME_S = 60
 """The program ends after this time even if its node has been killed."""
+OTHER_PROXIES = ("http_proxy", "all_proxy")
+"""The variables that a node ignores, and that `requests` would obey."""
 _STATUS = re.compile(r"error=([1-5]\d\d)\b")
 
 
-def send(url: str, notice: Mapping[str, str] | None) -> str:
-    """Send a notice, and return why that has failed, or an empty string."""
+def send(url: str, notice: Mapping[str, Any] | None) -> str:
+    """Send a notice, and return why that has failed, or an empty string.
+
+    A notice has a `title`, a `body` and its `kind`. `alerts` may have the kind of each of its incidents, by a name.
+    """
     import apprise
 
     asset = apprise.AppriseAsset(app_id="smtpmesh", app_desc="smtpmesh", async_mode=False)
@@ -30,18 +45,100 @@ def send(url: str, notice: Mapping[str, str] | None) -> str:
         return ""
     if service.overflow_mode == apprise.OverflowMode.UPSTREAM:  # the service would refuse a text that is too long
         service.overflow_mode = apprise.OverflowMode.SPLIT
-    result = apprise.Apprise(service, asset=asset).notify(
-        notice["body"], notice["title"], notice["kind"], body_format=apprise.NotifyFormat.TEXT
-    )
-    if result:
-        return ""
-    status = _STATUS.search(" ".join(entry.message for entry in result.logs()))
-    return f"the service answers with HTTP status {status[1]}" if status else "the service does not answer, or refuses"
+    with _use_own_settings() as faults:
+        for kind in _prepare_calls(service, notice):
+            sender = apprise.Apprise(service, asset=asset)
+            result = sender.notify(notice["body"], notice["title"], kind, body_format=apprise.NotifyFormat.TEXT)
+            if result:
+                continue
+            if status := _STATUS.search(" ".join(entry.message for entry in result.logs())):
+                return f"the service answers with HTTP status {status[1]}"
+            return faults[-1] if faults else "the service does not answer, or refuses"
+    return ""
+
+
+def _prepare_calls(service: apprise.NotifyBase, notice: Mapping[str, Any]) -> Iterator[str]:
+    """Set a service up for each call that a notice needs, and yield the kind of that call.
+
+    Left alone, Apprise opens a new incident at PagerDuty for a success. So each of our incidents gets a key there, by
+    which its end resolves it, unless the URL has chosen a key or an action.
+    """
+    from apprise.plugins.pagerduty import NotifyPagerDuty, PagerDutyAction
+
+    alerts = notice.get("alerts")
+    is_plain = isinstance(service, NotifyPagerDuty) and service.action == PagerDutyAction.TRIGGER and not service.dedup
+    if not (alerts and is_plain):
+        yield notice["kind"]
+        return
+    assert isinstance(service, NotifyPagerDuty)
+    service.action = PagerDutyAction.MAP
+    for name, kind in alerts.items():
+        service.dedup = name
+        yield kind
+
+
+@contextlib.contextmanager
+def _use_own_settings() -> Iterator[list[str]]:
+    """Let the requests of Apprise use the CAs and the proxy of the node. Yield a list that gets their known faults.
+
+    Apprise has no option for either, so the adapter that `requests` gives to each session is replaced.
+    """
+    import requests.sessions
+    from requests.adapters import HTTPAdapter
+
+    faults: list[str] = []
+
+    class Adapter(HTTPAdapter):
+        def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
+            super().cert_verify(conn, url, verify, cert)
+            if verify is True:  # with REQUESTS_CA_BUNDLE it is a path
+                system = ssl.get_default_verify_paths()
+                conn.ca_certs = system.cafile
+                conn.ca_cert_dir = system.capath
+
+        def send(self, request: Any, *arguments: Any, **options: Any) -> Any:
+            try:
+                return super().send(request, *arguments, **{**options, "proxies": _choose_proxies(request.url)})
+            except requests.RequestException as error:
+                faults.extend(_explain(error))
+                raise
+
+    vars(requests.sessions)["HTTPAdapter"] = Adapter
+    try:
+        yield faults
+    finally:
+        vars(requests.sessions)["HTTPAdapter"] = HTTPAdapter
+
+
+def _choose_proxies(url: str) -> dict[str, str]:
+    """Return the proxy for a request as `requests` takes it, by the rules of `http_client.use_proxy`."""
+    parts = urlsplit(url)
+    proxy = getproxies().get("https", "").strip()
+    applies = proxy and parts.scheme == "https" and not is_loopback(parts.hostname or "")
+    if not applies or proxy_bypass(f"{parts.hostname}:{parts.port or 443}"):
+        return {}
+    return {"https": proxy if "://" in proxy else f"http://{proxy}"}
+
+
+def _explain(error: BaseException) -> Iterator[str]:
+    """Yield the words for a refused certificate or a failed proxy. The error's own text has the URL."""
+    import requests
+
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, ssl.SSLCertVerificationError):
+        cause = cause.__cause__ or cause.__context__
+    if cause is not None:
+        reason, _, _ = cause.verify_message.partition(",")  # the rest names the host
+        yield f"the certificate of the service is refused: {reason}"
+    elif isinstance(error, requests.exceptions.ProxyError):
+        yield "the proxy in https_proxy cannot be reached, or refuses"
 
 
 def main() -> None:
     """Carry out the request on standard input."""
     signal.alarm(LIFETIME_S)
+    for name in [name for name in os.environ if name.lower() in OTHER_PROXIES]:
+        del os.environ[name]
     try:
         with contextlib.redirect_stdout(sys.stderr):
             reason = send(**json.load(sys.stdin))

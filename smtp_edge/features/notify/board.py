@@ -7,6 +7,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from smtp_edge.features.notify.incidents import Mark, Sighting
+from smtp_edge.features.notify.needs import Tally
 
 BOARD_BYTES_MAX = 16 * 1024
 
@@ -18,7 +19,7 @@ class Board(Struct, frozen=True, omit_defaults=True):
     """The ids of the targets to which the node can send."""
     seen: tuple[Sighting, ...] = ()
     untested: tuple[tuple[str, str], ...] = ()
-    """The cause and subject of each finding that has ended only because no mail has tested it."""
+    """The cause and subject of each finding that has ended without evidence. 0.9.0 has this in place of tallies."""
     told: dict[str, dict[str, Mark]] = field(default_factory=dict)
     """The marks by incident and target."""
     sending: tuple[str, ...] = ()
@@ -26,17 +27,19 @@ class Board(Struct, frozen=True, omit_defaults=True):
     beat: int = 0
     """Changes from time to time. Gossip sends a load only when it changes, and a node that starts has none."""
     used: tuple[str, ...] = ()
-    """The hosts with an incident that have taken mail from the node since its start."""
+    """The hosts with an incident that have taken mail from the node since its start. Only 0.9.0 reads this."""
+    tallies: tuple[Tally, ...] | None = None
+    """None on the board of a node of 0.9.0."""
 
 
 def encode_board(board: Board) -> str:
     """Return the text of a board, without as many findings and marks as are too much for `BOARD_BYTES_MAX`."""
-    count = max(len(board.seen), len(board.told), len(board.untested), len(board.used))
+    count = max(len(board.seen), len(board.told), len(board.untested), len(board.used), len(board.tallies or ()))
     while len(encoded := msgspec.json.encode(board)) > BOARD_BYTES_MAX:
         count = count * 3 // 4
         told = dict(list(board.told.items())[:count])
         board = replace(board, seen=board.seen[:count], untested=board.untested[:count], told=told)
-        board = replace(board, used=board.used[:count])
+        board = replace(board, used=board.used[:count], tallies=board.tallies and board.tallies[:count])
     return encoded.decode()
 
 

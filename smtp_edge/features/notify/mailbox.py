@@ -1,19 +1,25 @@
 """Sends a notice by mail, straight through a working host of the mailbox's route.
 
 The queue is left out, so notices do not pile up in it, and they leave even if the queue is what has failed.
+
+A host is *doubtful* if it takes mail and may not deliver it. Such hosts are tried last, because the notice may be about
+them. They are still tried, unlike for other mail: a host that is set aside may only suppress the canaries' address.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Container
+from dataclasses import dataclass
 from datetime import datetime
 from email.message import EmailMessage
 from email.policy import SMTP
 from email.utils import format_datetime, parseaddr
+from typing import NamedTuple
 
-from router.decision import ACCEPTED, HopState
+from router.decision import ACCEPTED, Hop, HopState
 from router.engine import RoutingEngine
 from router.links.measured_link import MeasuredLink
-from router.policy import RouteTable, Submission
+from router.policy import DestinationClass, RouteTable, Submission
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import Reporter
 from smtp_edge.core.dispatch.routing.courier import Courier
@@ -23,42 +29,92 @@ from smtp_edge.features.notify.wording import Notice
 NOTICE_ID = "notice"
 """What a notice has in place of a queue id."""
 HOSTS_MAX = 3
+"""A notice tries this many sound hosts, and as many doubtful ones."""
 ATTEMPT_S = 30.0
+CLOSED = TAKES_NO_MAIL - {HopState.SET_ASIDE}
+
+
+class Outcome(NamedTuple):
+    """The result of an attempt to send a notice."""
+
+    failure: str = ""
+    """Why it has failed, or an empty string."""
+    is_doubtful: bool = False
+    """True if a doubtful host has taken it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Suspects:
+    """The names of the smart hosts that have an incident."""
+
+    doubtful: Container[str] = ()
+    refusing: Container[str] = ()
+    """Those that fail to take some mail. If one of them takes a notice, it will deliver it."""
 
 
 class Mailer:
     """Sends the notices of one node that go by mail."""
 
-    def __init__(self, context: Context, engine: RoutingEngine, courier: Courier) -> None:
+    def __init__(
+        self, context: Context, engine: RoutingEngine, courier: Courier, get_table: Callable[[], RouteTable]
+    ) -> None:
         self._context = context
         self._engine = engine
         self._courier = courier
+        self._get_table = get_table
 
-    async def send(self, table: RouteTable, to: str, notice: Notice) -> str:
-        """Send a notice, and return why no host has taken it, or an empty string."""
-        reporter = self._context.configuration.reporting.reporter
-        _, sender = parseaddr(reporter.from_field)
-        content = build_letter(notice, to, reporter, self._context.clock())
-        wanted = table.classify(to.rpartition("@")[2].lower(), len(content), Submission(sender), to)
-        if wanted is None:
-            return "no [[route]] takes mail for this address"
+    async def send(self, to: str, notice: Notice, suspects: Suspects, *, is_repeat: bool = False) -> Outcome:
+        """Send a notice. One that `is_repeat` has been through a doubtful host already, and takes none again."""
+        content = build_letter(notice, to, self._context.configuration.reporting.reporter, self._context.clock())
+        links = self._list_hosts(to, len(content), suspects)
+        if links is None:
+            return Outcome("no [[route]] takes mail for this address")
+        sound = [link for link in links if not self._is_doubtful(link.hop, suspects)]
+        doubtful = [link for link in links if link not in sound and not is_repeat]
         reasons = []
-        for link in self._list_working(wanted.class_id)[:HOSTS_MAX]:
-            result = await self._courier.send(link, NOTICE_ID, sender, [to], content, timeout_s=ATTEMPT_S)
+        for link in (*sound[:HOSTS_MAX], *doubtful[:HOSTS_MAX]):
+            result = await self._courier.send(link, NOTICE_ID, self._sender, [to], content, timeout_s=ATTEMPT_S)
             if result.kind is ACCEPTED:
-                return ""
+                return Outcome(is_doubtful=link in doubtful)
             reasons.append(f"{link.hop.name}: {result.reason or result.reply}")
-        return "; ".join(reasons) or "no host of its route took mail from this node at that time"
+        return Outcome("; ".join(reasons) or "no host of its route took mail from this node at that time")
 
-    def _list_working(self, class_id: str) -> list[MeasuredLink]:
-        """Return the node's own exits that may take the mail of a class, the cheapest first and late ones last."""
+    def has_sound_host(self, to: str, suspects: Suspects) -> bool:
+        """Return True if a host that is not doubtful may take a notice now."""
+        return any(not self._is_doubtful(link.hop, suspects) for link in self._list_hosts(to, 0, suspects) or ())
+
+    @property
+    def _sender(self) -> str:
+        _, address = parseaddr(self._context.configuration.reporting.reporter.from_field)
+        return address
+
+    def _is_doubtful(self, hop: Hop, suspects: Suspects) -> bool:
+        return hop.name in suspects.doubtful or hop in self._engine.views.set_aside or hop in self._engine.arrivals.late
+
+    def _list_hosts(self, to: str, size_bytes: int, suspects: Suspects) -> list[MeasuredLink] | None:
+        """Return the node's own exits that may take a notice, the best first, or None if it has no route."""
         engine = self._engine
         now = self._context.now()
-        engine.ensure_class(class_id)
-        links = engine.view(class_id, now).exits
-        states = {link.hop: engine.conditions.judge(link, now, class_id).state for link in links}
-        working = [link for link in links if states[link.hop] not in TAKES_NO_MAIL]
-        return sorted(working, key=lambda link: (states[link.hop] is HopState.LATE, link.terms.cost))
+        wanted = self._get_table().classify(to.rpartition("@")[2].lower(), size_bytes, Submission(self._sender), to)
+        if wanted is None:
+            return None
+        engine.ensure_class(wanted.class_id)
+        view = engine.view(wanted.class_id, now)
+        links = [*view.exits, *self._list_set_aside(view.destination)]
+        states = {link.hop: engine.conditions.judge(link, now, wanted.class_id).state for link in links}
+
+        def rank(link: MeasuredLink) -> tuple[bool, bool, float]:
+            return states[link.hop] is HopState.SET_ASIDE, link.hop.name in suspects.refusing, link.terms.cost
+
+        return sorted((link for link in links if states[link.hop] not in CLOSED), key=rank)
+
+    def _list_set_aside(self, destination: DestinationClass) -> list[MeasuredLink]:
+        """Return the exits that the mail of a class could use if they were not set aside."""
+        views = self._engine.views
+        pin = views.pins.get(destination.class_id)
+        hops = [hop for hop in views.set_aside if hop.id in destination.exits and hop not in views.drained]
+        links = filter(None, (self._engine.link(hop) for hop in hops if pin is None or pin.hop == hop))
+        return [link for link in links if destination.policy.refuse_exit(link.terms) is None]
 
 
 def build_letter(notice: Notice, to: str, reporter: Reporter, at: datetime) -> bytes:

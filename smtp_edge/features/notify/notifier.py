@@ -9,21 +9,21 @@ import asyncio
 import contextlib
 import hashlib
 import math
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from gossip.durable_file import replace_file
+from gossip.linkstate import NodeRecord
 from gossip.transport.local_member import Gossip
-from router.decision import Hop, HopKind, HopState
+from router.decision import HopKind
 from router.engine import RoutingEngine
-from router.health.evidence import Standing
-from router.health.faults import Scope
-from router.links.measured_link import MeasuredLink
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.watched_files import Watched
@@ -31,11 +31,21 @@ from smtp_edge.config.sections.notify import NotifySettings
 from smtp_edge.control.judge import AWAY
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.features.notify.board import Board, decode_board, encode_board
-from smtp_edge.features.notify.incidents import ABSENCES, KEPT_S, Incidents, News, Sighting
+from smtp_edge.features.notify.incidents import ABSENCES, Incidents, News, Sighting
+from smtp_edge.features.notify.mailbox import Mailer, Outcome, Suspects
+from smtp_edge.features.notify.needs import Need, Tally
 from smtp_edge.features.notify.outlook import describe_outlook
 from smtp_edge.features.notify.schedule import GATHER_S, Schedule
+from smtp_edge.features.notify.successes import CanaryFacts, Successes
 from smtp_edge.features.notify.urls import load_urls
-from smtp_edge.features.notify.wording import Notice, build_sighting, write_notice, write_test
+from smtp_edge.features.notify.wording import (
+    Notice,
+    Situation,
+    build_sighting,
+    describe_untested,
+    write_notice,
+    write_test,
+)
 
 log = structlog.get_logger()
 
@@ -50,7 +60,6 @@ LISTEN_S = 2 * BEAT_S
 SAVE_S = 600.0
 CALLS_MAX = 2
 """Most processes of Apprise at a time. With more, targets that hang delay the others less, and memory grows."""
-NARROW_CAUSES = {Scope.SENDER: Cause.SENDER_REFUSED, Scope.DOMAIN: Cause.DOMAIN_REFUSED}
 
 Urls = Watched[dict[str, int]]
 CallUrl = Callable[[str, Notice], Awaitable[str]]
@@ -81,7 +90,7 @@ def watch_urls(settings: NotifySettings) -> Urls:
 
 
 class Notifier:
-    """Sends the notices of one node. `send_mail` and `call_url` return why they have failed, or an empty string."""
+    """Sends the notices of one node. `call_url` returns why it has failed, or an empty string."""
 
     def __init__(
         self,
@@ -91,7 +100,9 @@ class Notifier:
         data_dir: Path,
         *,
         list_findings: Callable[[], Sequence[Finding]],
-        send_mail: Callable[[str, Notice], Awaitable[str]],
+        canaries: CanaryFacts,
+        successes: Successes,
+        mailer: Mailer,
         call_url: CallUrl,
     ) -> None:
         self._context = context
@@ -99,7 +110,9 @@ class Notifier:
         self._gossip = gossip
         self._path = data_dir / FILE
         self._list_findings = list_findings
-        self._send_mail = send_mail
+        self._canaries = canaries
+        self._successes = successes
+        self._mailer = mailer
         self._call_url = call_url
         self._calls = asyncio.Semaphore(CALLS_MAX)
         self._tasks = BackgroundTasks()
@@ -120,8 +133,11 @@ class Notifier:
             names[settings.to] = "the mailbox notify.to"
         if names and not self._targets:
             self._tasks.start("incidents", self._follow)
+            self._successes.start()
         elif not names:
             self._tasks.cancel()
+            self._successes.stop()
+            self._incidents = Incidents()
             self._gossip.incidents = ""
         for address in self._targets.keys() - names.keys():
             removed = self._targets.pop(address)
@@ -146,19 +162,25 @@ class Notifier:
         """Send a test to all targets. Return why each has failed, or an empty string, by its name."""
         notice = write_test(node_name, self._describe_outlook())
         targets = list(self._targets.values())
-        reasons = await asyncio.gather(*(self._send(target, notice) for target in targets))
-        return {target.name: reason for target, reason in zip(targets, reasons, strict=True)}
+        outcomes = await asyncio.gather(*(self._send(target, notice) for target in targets))
+        return {target.name: outcome.failure for target, outcome in zip(targets, outcomes, strict=True)}
+
+    def list_untested(self) -> list[Finding]:
+        """Return a note for each trouble of a host whose findings have gone without evidence of its end."""
+        untested = [incident for incident in self._incidents.list_untested() if incident.last.is_of_host]
+        return [describe_untested(incident, self._read_clock()) for incident in untested]
 
     # -- incidents -----------------------------------------------------------------------------------------------------
 
     async def _follow(self) -> None:
-        """Keep the incidents up to date, until cancelled. They are saved when a mark changes, and now and then."""
+        """Keep the incidents up to date, until cancelled. They are saved when marks or needs change, and at times."""
         self._incidents = await asyncio.to_thread(_load, self._path)
         saved = None
         while True:
             board = self._observe()
-            state = (board.told, self._context.now() // SAVE_S)
-            if board.told and state != saved:
+            debts = [(debt.need.id, debt.was_met) for debt in self._incidents.list_debts()]
+            state = (board.told, debts, self._context.now() // SAVE_S if self._incidents.by_key else 0)
+            if (board.told or debts or saved) and state != saved:
                 saved = state
                 await self._save()
             await asyncio.sleep(CHECK_S)
@@ -167,68 +189,67 @@ class Notifier:
         """Give the incidents what this node and the others see and have told, and advertise this node's board."""
         away = {member.node_id: member for member in self._gossip.members() if member.state in AWAY}
         away_names = {member.name for member in away.values()}
-        others = (record for record in self._gossip.snapshot().nodes if record.node_id != self._context.node_id)
+        others = [record for record in self._gossip.snapshot().nodes if record.node_id != self._context.node_id]
         texts = {record.node_id: record.load.incidents for record in others if record.node_id not in away}
         self._boards = {node_id: decode_board(text) for node_id, text in texts.items() if text}
-        own = self._build_own_board()
-        boards = [*self._boards.values(), own]
-        untested = {pair for board in boards for pair in board.untested}
+        boards = self._boards.values()
+        warnings = [item for item in self._list_findings() if item.level and item.cause != Cause.NOTIFY_FAILS]
+        seen = tuple(build_sighting(item, self._successes.list_needs(item)) for item in warnings)
+        sightings = [*seen, *(item for board in boards for item in board.seen)]
+        hosts = self._list_hosts(others) if sightings or self._incidents.by_key else set()
+        self._incidents.observe(sightings, hosts, self._read_clock())
+        own = self._count_successes()
+        tallies = defaultdict[str, list[Tally]](list)
+        for tally in (*own, *(item for board in boards for item in board.tallies or ())):
+            tallies[tally.need.id].append(tally)
+        untested_in_0_9 = {pair for board in boards if board.tallies is None for pair in board.untested}
 
-        def is_untested(last: Sighting) -> bool:
+        def is_held(last: Sighting) -> bool:
             has_lost_witness = last.subject == last.node and last.node in away_names and last.cause not in ABSENCES
-            return has_lost_witness or (last.cause, last.subject) in untested
+            return has_lost_witness or (last.cause, last.subject) in untested_in_0_9
 
-        self._incidents.observe((item for board in boards for item in board.seen), is_untested, self._read_clock())
+        def can_be_met(need: Need) -> bool:
+            return (need.host in hosts or not need.host) and self._successes.can_count(need)
+
+        self._incidents.settle(tallies, self._read_clock(), is_held=is_held, can_be_met=can_be_met)
         for board in boards:
             self._incidents.merge(board.told)
-        return self._advertise(own)
+        return self._advertise(seen, own)
 
-    def _build_own_board(self) -> Board:
-        """Return a board with only what this node sees."""
-        warnings = [item for item in self._list_findings() if item.level and item.cause != Cause.NOTIFY_FAILS]
-        used = tuple(link.hop.name for link in self._list_troubled() if link.accepted_at > -math.inf)
-        forgotten = {(Cause.EXIT_REFUSING, host) for host in self._follow_refusals(used)}
-        untested = tuple(sorted({*self._list_untested(), *forgotten}))
-        return Board(seen=tuple(map(build_sighting, warnings)), untested=untested, used=used)
+    def _list_hosts(self, others: Sequence[NodeRecord]) -> set[str]:
+        """Return the names of the smart hosts of this node and the others."""
+        own = (link.hop.id for link in self._engine.measured_links())
+        hop_ids = (*own, *(link.hop for record in others for link in record.links))
+        prefix = f"{HopKind.SMART_HOST}:"
+        return {hop_id.removeprefix(prefix) for hop_id in hop_ids if hop_id.startswith(prefix)}
 
-    def _advertise(self, own: Board) -> Board:
-        """Add what has been told to this node's board, give it to gossip, and return it."""
-        told = {key: dict(incident.told) for key, incident in self._incidents.by_key.items() if incident.told}
-        targets = tuple(target.id for target in self._targets.values())
-        sending = tuple(target.id for target in self._targets.values() if target.is_sending)
-        beat = int(self._context.now() / BEAT_S)
-        board = Board(targets, own.seen, own.untested, told, sending, beat=beat, used=own.used)
-        self._gossip.incidents = encode_board(board) if self._incidents.by_key else ""
+    def _count_successes(self) -> tuple[Tally, ...]:
+        """Return this node's tallies for the needs of its own incidents, and for those that other nodes wait for."""
+        debts = self._incidents.list_debts()
+        asked = (tally.need for board in self._boards.values() for tally in board.tallies or () if tally.is_wanted)
+        tallies = self._successes.count(_merge_needs((*(debt.need for debt in debts), *asked)))
+        wanted = {debt.need.id for debt in debts}
+        return tuple(replace(tally, is_wanted=tally.need.id in wanted) for tally in tallies)
+
+    def _advertise(self, seen: tuple[Sighting, ...], tallies: tuple[Tally, ...]) -> Board:
+        """Give this node's board to gossip, and return it."""
+        incidents = self._incidents.by_key
+        # A node of 0.9.0 keeps the trouble that it has seen itself open by its own rule.
+        own = (item for item in incidents.values() if item.last.needs is not None and item.present)
+        untested = {(debt.cause, item.last.subject) for item in own for debt in item.debts.values()}
+        links = self._engine.measured_links() if incidents else ()
+        board = Board(
+            targets=tuple(target.id for target in self._targets.values()),
+            seen=seen,
+            untested=tuple(sorted(untested)),
+            told={key: dict(incident.told) for key, incident in incidents.items() if incident.told},
+            sending=tuple(target.id for target in self._targets.values() if target.is_sending),
+            beat=int(self._context.now() / BEAT_S),
+            used=tuple(link.hop.name for link in links if link.hop.id in incidents and link.accepted_at > -math.inf),
+            tallies=tallies,
+        )
+        self._gossip.incidents = encode_board(board) if incidents or tallies else ""
         return board
-
-    def _list_troubled(self) -> Iterator[MeasuredLink]:
-        """Yield this node's links to the hosts that have a present or recent incident."""
-        for key, incident in self._incidents.by_key.items():
-            link = self._engine.link(Hop(HopKind.SMART_HOST, incident.last.subject))
-            if link is not None and link.hop.id == key:
-                yield link
-
-    def _follow_refusals(self, used_here: Sequence[str]) -> set[str]:
-        """Note which hosts refuse mail. Return those that did before a restart, and that no running node has used."""
-        faults = (episode.fault for episode in self._engine.faults.evidence.episodes.values())
-        outages = (fault for fault in faults if fault.is_outage and not fault.is_probed)
-        refusing = {fault.proof.hop.name for fault in outages if fault.state is HopState.REFUSING}
-        used = set(used_here).union(*(board.used for board in self._boards.values()))
-        unused = {link.hop.name for link in self._list_troubled()} - used
-        forgotten = (self._incidents.refusing - refusing) & unused
-        self._incidents.refusing = refusing | forgotten
-        return forgotten
-
-    def _list_untested(self) -> Iterator[tuple[str, str]]:
-        """Yield the cause and host of each refusal that `health` no longer warns of, only because no mail has come."""
-        for episode in self._engine.faults.evidence.episodes.values():
-            fault = episode.fault
-            if episode.standing is not Standing.UNTESTED or not fault.is_first_hand:
-                continue
-            if fault.is_outage and fault.state is HopState.REFUSING:
-                yield Cause.EXIT_REFUSING, fault.proof.hop.name
-            elif fault.proof.scope in NARROW_CAUSES and self._context.now() - fault.failed_at < KEPT_S:
-                yield NARROW_CAUSES[fault.proof.scope], fault.proof.hop.name
 
     async def _save(self) -> None:
         with contextlib.suppress(OSError):  # a full disk is among the things that must be told
@@ -260,11 +281,12 @@ class Notifier:
         news = self._find_due(target)
         if not news or any(node_id < self._context.node_id for node_id in self._list_sending(target)):
             return
-        notice = write_notice(news, self._incidents.list_present(), self._describe_outlook())
-        if await self._send(target, notice):
+        notice = write_notice(news, self._describe_situation(news))
+        outcome = await self._send(target, notice, is_repeat=all(item.is_repeat for item in news))
+        if outcome.failure:
             target.schedule.record_failure(news, self._context.now())
         else:
-            self._incidents.record_told(target.id, news, self._read_clock())
+            self._incidents.record_told(target.id, news, self._read_clock(), is_doubtful=outcome.is_doubtful)
 
     def _list_sending(self, target: Target) -> list[str]:
         """Return the ids of the other nodes that are sending to a target."""
@@ -279,27 +301,36 @@ class Notifier:
             ago_s = max(0.0, self._read_clock() - told_at_s)
             target.schedule = Schedule(told_at=self._context.now() - ago_s)
             self._show_result(target, "")
-        news = list(incidents.list_news(target.id, target.since_s))
+        news = list(incidents.list_news(target.id, target.since_s, repeats=True))
+        if any(item.is_repeat for item in news) and not self._mailer.has_sound_host(target.address, self._suspect()):
+            news = [item for item in news if not item.is_repeat]
         senders = [node_id for node_id, board in self._boards.items() if target.id in board.targets]
         turn = sum(node_id < self._context.node_id for node_id in senders)
         expects_more = any(item.changes_within(GATHER_S, self._read_clock()) for item in incidents.by_key.values())
         return news if target.schedule.is_due(news, turn, self._context.now(), expects_more=expects_more) else []
 
-    async def _send(self, target: Target, notice: Notice) -> str:
-        """Make one attempt, and return why it has failed, or an empty string."""
+    async def _send(self, target: Target, notice: Notice, *, is_repeat: bool = False) -> Outcome:
+        """Make one attempt."""
         if target.address == self._mailbox:
-            reason = await self._send_mail(target.address, notice)
+            outcome = await self._mailer.send(target.address, notice, self._suspect(), is_repeat=is_repeat)
         else:
             async with self._calls:
-                reason = await self._call_url(target.address, notice)
-        if reason:
+                outcome = Outcome(await self._call_url(target.address, notice))
+        if outcome.failure:
             # Event notify.failed: A [notice](notices.md) has not reached one of its targets.
-            log.warning("notify.failed", target=target.name, reason=reason)
+            log.warning("notify.failed", target=target.name, reason=outcome.failure)
         else:
             # Event notify.sent: A target has taken a [notice](notices.md).
             log.info("notify.sent", target=target.name, title=notice.title)
-        self._show_result(target, reason)
-        return reason
+        self._show_result(target, outcome.failure)
+        return outcome
+
+    def _suspect(self) -> Suspects:
+        """Return the hosts that a notice by mail should avoid."""
+        trouble = [item.last for item in self._incidents.by_key.values() if item.spells and item.last.is_of_host]
+        doubtful = {item.subject for item in trouble if not item.is_of_taking}
+        refusing = {item.subject for item in trouble if item.is_of_taking}
+        return Suspects(doubtful.union(self._canaries.list_missing()), refusing)
 
     def _show_result(self, target: Target, reason: str) -> None:
         if reason and target.address in self._targets:
@@ -308,8 +339,14 @@ class Notifier:
         else:
             self._context.problems.clear(Cause.NOTIFY_FAILS, target.id)
 
+    def _describe_situation(self, news: Sequence[News]) -> Situation:
+        untested = [incident.last for incident in self._incidents.list_untested()]
+        lost = {item.key: self._canaries.find_lost_mail(item.sighting.subject, item.since_s) for item in news}
+        return Situation(self._incidents.list_shown(), untested, self._describe_outlook(), lost)
+
     def _describe_outlook(self) -> str:
-        return describe_outlook(self._engine, self._incidents.list_present(), self._context.now())
+        untested = [incident.last for incident in self._incidents.list_untested()]
+        return describe_outlook(self._engine, self._incidents.list_shown(), untested, self._context.now())
 
     def _read_clock(self) -> float:
         return self._context.clock().timestamp()
@@ -318,6 +355,15 @@ class Notifier:
 def _load(path: Path) -> Incidents:
     """Read the saved incidents. If the file is missing or damaged, all trouble counts as new."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Incidents)
+        incidents = msgspec.json.decode(path.read_bytes(), type=Incidents)
     except (OSError, ValueError, msgspec.DecodeError):
         return Incidents()
+    incidents.upgrade()
+    return incidents
+
+
+def _merge_needs(needs: Iterable[Need]) -> list[Need]:
+    merged: dict[str, Need] = {}
+    for need in needs:
+        merged[need.id] = merged.get(need.id, need).merge(need)
+    return list(merged.values())

@@ -14,7 +14,7 @@ from router.priority import Priority
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.judge import EXIT_FAULTS
-from smtp_edge.features.notify.incidents import OF_HOSTS, OUTAGES, Sighting
+from smtp_edge.features.notify.incidents import OF_DELIVERY, OUTAGES, Sighting
 
 ROUTES_MAX = 20
 """Most routes that are examined. Those with a host in trouble come first."""
@@ -24,27 +24,37 @@ YIELDING = frozenset({Cause.EXIT_HARMS, Cause.EXIT_LISTED, Cause.CANARY_LATE})
 TAKES_NO_MAIL = frozenset({*EXIT_FAULTS, HopState.OUT_OF_QUOTA})
 
 
-def describe_outlook(engine: RoutingEngine, present: Sequence[Sighting], now: float) -> str:
-    """Return a sentence for each group of routes whose mail takes the same hosts, despite the `present` trouble."""
-    troubled = {item.key for item in present if item.cause in OF_HOSTS}
+def describe_outlook(
+    engine: RoutingEngine, present: Sequence[Sighting], untested: Sequence[Sighting], now: float
+) -> str:
+    """Return a sentence for each group of routes whose mail takes the same hosts, despite the `present` trouble.
+
+    The router offers mail to a host whose trouble is `untested`, unless its own state says otherwise.
+    """
+    open_ = [item for item in (*present, *untested) if item.is_of_host]
+    troubled = {f"host:{item.subject}" for item in open_}
     routes = sorted(filter(_is_route, engine.views.classes.values()), key=lambda item: troubled.isdisjoint(item.exits))
     groups = defaultdict[str, list[str]](list)
     for route in routes[:ROUTES_MAX]:
-        way = _describe_way(_list_hosts(engine, route, present, now), troubled)
+        way = _describe_way(_list_hosts(engine, route, present, now), open_)
         groups[way].append(name_route(route.class_id))
     if len(groups) == 1 and len(routes) <= ROUTES_MAX:
         return f"Mail {next(iter(groups))}."
     return "\n".join(f"Mail of route {', '.join(names)} {way}." for way, names in groups.items())
 
 
-def _describe_way(hops: Sequence[Hop], troubled: Collection[str]) -> str:
-    """Return the words that follow "Mail" if it takes these hosts. `troubled` has the ids of the hosts in trouble."""
+def _describe_way(hops: Sequence[Hop], trouble: Sequence[Sighting]) -> str:
+    """Return the words that follow "Mail" if it is offered to these hosts. It *leaves* only through working ones."""
     if not hops:
         return WAITS
-    way = f"now leaves through {' and '.join(hop.name for hop in hops)}"
-    if any(hop.id in troubled for hop in hops):
-        way += "; what fails there takes another host if it can"
-    return way
+    names = [hop.name for hop in hops]
+    hosts = " and ".join(names)
+    own = [item for item in trouble if item.subject in names]
+    if any(item.is_of_taking for item in own):
+        return f"is still offered to {hosts}; what fails there takes another host if it can"
+    if any(item.cause in OF_DELIVERY for item in own):
+        return f"is still given to {hosts}, and may arrive late or not at all"
+    return f"now leaves through {hosts}"
 
 
 def _list_hosts(engine: RoutingEngine, route: DestinationClass, present: Sequence[Sighting], now: float) -> list[Hop]:

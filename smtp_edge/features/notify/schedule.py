@@ -62,4 +62,4 @@ class Schedule:
 
 
 def _identify(news: Sequence[News]) -> frozenset[tuple[str, Grade, float]]:
-    return frozenset((item.sighting.key, item.grade, item.since_s) for item in news)
+    return frozenset((item.key, item.grade, item.since_s) for item in news)

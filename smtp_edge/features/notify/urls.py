@@ -32,7 +32,8 @@ def load_urls(path: Path | None) -> dict[str, int]:
     try:
         return parse_urls(read_text(path)) if path is not None else {}
     except OSError as error:
-        raise UrlsFileError(f"{path}: {error.strerror}") from None
+        is_file_name = path is not None and path.parent.is_dir()  # otherwise it may be a URL without its scheme
+        raise UrlsFileError(f"{path if is_file_name else 'its folder'}: {error.strerror}") from None
     except TextFileError as error:
         raise UrlsFileError(f"{path} {error}") from None
 
@@ -52,9 +53,15 @@ def parse_urls(text: str) -> dict[str, int]:
     return urls
 
 
+def build_fields(notice: Notice) -> dict[str, object]:
+    """Return a notice as `apprise_call.send` takes it."""
+    alerts = {f"smtpmesh {name}": KINDS[grade] for name, grade in notice.alerts.items()}
+    return {"title": notice.title, "body": notice.body, "kind": KINDS[notice.grade], "alerts": alerts}
+
+
 async def call_apprise(url: str, notice: Notice | None) -> str:
     """Send a notice to a URL, or with None only check the URL. Return why that has failed, or an empty string."""
-    fields = notice and {"title": notice.title, "body": notice.body, "kind": KINDS[notice.grade]}
+    fields = notice and build_fields(notice)
     command = [sys.executable, "-I" if sys.flags.isolated else "-P", "-m", PROGRAM]
     try:
         async with asyncio.timeout(CALL_S), running(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL) as process:

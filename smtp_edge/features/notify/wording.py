@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
-import shlex
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import NamedTuple
 
 from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.findings import NOTE, Cause, Finding, Variant
 from smtp_edge.base.monitoring.local_parts import replace_local_parts
-from smtp_edge.features.notify.incidents import OF_HOSTS, OUTAGES, Grade, News, Sighting
+from smtp_edge.base.monitoring.problems import tidy_line
+from smtp_edge.features.notify.incidents import OF_DELIVERY, OUTAGES, Grade, Incident, News, Sighting
+from smtp_edge.features.notify.needs import Deed, Need
+from smtp_edge.features.notify.words import HEALTH, TEST_HOST, find_words, write_command
 
 BODY_CHARACTERS_MAX = 1800
 """Discord takes 2,000 characters with the title. Further news is only counted."""
@@ -20,8 +21,17 @@ TITLE_CHARACTERS_MAX = 150
 TEXT_CHARACTERS_MAX = 450
 SUBJECT_CHARACTERS_MAX = 100
 ROUTES_MAX = 8
-HEALTH = "smtpmesh health --everywhere"
-TEST_HOST = "smtpmesh send YOUR-ADDRESS --via {}"
+OF_CANARIES = OF_DELIVERY | {Cause.CANARY_JUNK, Cause.CANARY_MAILBOX}
+CANARIES = "Canaries are test messages that smtpmesh sends to itself through each provider."
+AWAITED: Mapping[str, str] = {
+    Deed.SESSION: "answers",
+    Deed.LOGIN: "accepts a message",
+    Deed.MAIL: "accepts a message",
+    Deed.RUN: "accepts more mail without a failure",
+    Deed.SUCH_MAIL: "accepts such mail",
+    Deed.CANARY: "delivers a canary in time",
+}
+"""What a host must do to meet a need."""
 _ENCODED_AT = re.compile(r"%40|&#0*64;|&#x0*40;|&commat;|\+40(?=[a-z])", re.IGNORECASE)
 _LOOKALIKES = str.maketrans("@<>`", "＠‹›'")
 """Chat services read `@channel` and `<!here>` as calls for everybody, and Apprise passes them on."""
@@ -34,56 +44,24 @@ class Notice:
     title: str
     body: str
     grade: Grade
+    alerts: Mapping[str, Grade] = field(default_factory=dict)
+    """The new grade of each incident in the notice, by a name that stays the same, for services that keep alerts."""
 
 
-class Words(NamedTuple):
-    """What a notice says about a cause. `{}` stands for the subject."""
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """What a notice says besides its news."""
 
-    headline: str
-    step: str
-    refers_to_health: bool = False
-    """True if the step is to read `health`, which therefore does not repeat it."""
-
-
-_FIX_ACCOUNT = f"Fix what the reply names or ask the provider, reload, and test: {TEST_HOST}"
-_ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"
-_START_NODE = (
-    "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "
-    "has a copy. To see all nodes: smtpmesh nodes"
-)
-WORDS: Mapping[str, Words] = {
-    Cause.EXIT_DOWN: Words("{} is down", _ASK_PROVIDER),
-    Cause.EXIT_HANGS: Words("{} does not answer", _ASK_PROVIDER),
-    Cause.EXIT_HARMS: Words("{} delays or doubles mail", _ASK_PROVIDER),
-    Cause.EXIT_REFUSING: Words("{} refuses mail", _FIX_ACCOUNT),
-    Cause.EXIT_SET_ASIDE: Words(
-        "{} does not deliver", f"Ask the provider. To find the mail in doubt: {HEALTH}", refers_to_health=True
-    ),
-    Cause.PARTIAL_FAILOVER: Words(
-        "{} refuses a part of the mail",
-        "Fix what the reply names at the provider. To see how much mail each provider takes: smtpmesh report",
-    ),
-    Cause.SENDER_REFUSED: Words(
-        "{} refuses a sender", f"Authorise the sender there. To see its address: {HEALTH}", refers_to_health=True
-    ),
-    Cause.DOMAIN_REFUSED: Words("{} refuses a domain", _FIX_ACCOUNT),
-    Cause.RUN_OF_REFUSALS: Words("{} refuses several messages", _FIX_ACCOUNT),
-    Cause.CANARY_LATE: Words("{} delivers late", "Check the provider's status page. To see its delay: smtpmesh routes"),
-    Cause.EXIT_LISTED: Words("{} is on a blocklist", "Tell the provider. To see what has bounced: smtpmesh report"),
-    Cause.QUOTA: Words(
-        "the quota of {} runs out",
-        "Raise the quota at the provider and in its limits, or look for a runaway sender: smtpmesh report",
-    ),
-    Cause.MAIL_WAITS: Words("mail of {} waits", "See what it waits for: smtpmesh queue"),
-    Cause.MAIL_REFUSED: Words("refused mail waits", "See the replies: smtpmesh queue"),
-    Cause.NODE_UNREACHABLE: Words("node {} is unreachable", _START_NODE),
-    Cause.NODE_STOPPED: Words("node {} is stopped", _START_NODE),
-    Cause.CUT_OFF: Words("node {} reaches no other node", "Check its network, and then the others: smtpmesh nodes"),
-    Cause.RELOAD_REFUSED: Words("{} refuses its configuration", "Fix it, and check it: smtpmesh check-config"),
-}
+    shown: Sequence[Sighting] = ()
+    """All trouble that exists now."""
+    untested: Sequence[Sighting] = ()
+    outlook: str = ""
+    """Where mail goes."""
+    lost: Mapping[str, str] = field(default_factory=dict)
+    """By the key of an incident, the command that lists the mail which its host may have lost."""
 
 
-def build_sighting(finding: Finding) -> Sighting:
+def build_sighting(finding: Finding, needs: tuple[Need, ...] = ()) -> Sighting:
     """Return what other nodes and targets may learn of a warning or a critical finding."""
     grade = Grade.OUTAGE if finding.cause in OUTAGES else Grade.WARNING
     return Sighting(
@@ -93,6 +71,8 @@ def build_sighting(finding: Finding) -> Sighting:
         text=make_harmless(finding.text)[:TEXT_CHARACTERS_MAX],
         node=finding.node,
         routes=finding.routes[:ROUTES_MAX],
+        variant=str(finding.variant),
+        needs=needs,
     )
 
 
@@ -103,40 +83,62 @@ def make_harmless(text: str) -> str:
     return hidden.translate(_LOOKALIKES).replace("](", "] (")
 
 
-def write_notice(news: Sequence[News], present: Sequence[Sighting], outlook: str) -> Notice:
-    """Write the notice of some news. `present` is all trouble that exists now, and `outlook` says where mail goes."""
-    news = sorted(news, key=lambda item: (-item.grade, item.sighting.key))
+def write_notice(news: Sequence[News], situation: Situation) -> Notice:
+    """Write the notice of some news."""
+    alerts = {f"{item.sighting.key} {int(item.since_s)}": item.grade for item in news}
+    news = sorted(_join_hosts(news, situation.shown), key=lambda item: (-item.grade, item.key))
     label = _label(news[0])
-    headlines = [_write_headline(item.sighting) for item in news if _label(item) == label]
-    keys = {item.sighting.key for item in news}
-    others = [_write_headline(item) for item in present if item.key not in keys]
-    ending = [outlook[:TEXT_CHARACTERS_MAX]] if outlook else []
-    if others:
-        ending.append(f"Also open: {'; '.join(others)}"[:TITLE_CHARACTERS_MAX])
-    elif not present:
-        ending.append("No other trouble is open.")
-    paragraphs = [_write_paragraph(item) for item in news]
+    headlines = dict.fromkeys(_write_headline(item.sighting) for item in news if _label(item) == label)
+    paragraphs = [_write_paragraph(item, situation) for item in news]
+    ending = _write_ending(news, situation)
     for count in range(len(news), 0, -1):
         rest = [f"{len(news) - count} more changes are not listed: {HEALTH}"] if count < len(news) else []
         body = "\n\n".join([*paragraphs[:count], *rest, *ending])
         if len(body) <= BODY_CHARACTERS_MAX:
             break
-    return Notice(f"smtpmesh {label}: {'; '.join(headlines)}"[:TITLE_CHARACTERS_MAX], body, news[0].grade)
+    title = f"smtpmesh {label}: {'; '.join(headlines)}"[:TITLE_CHARACTERS_MAX]
+    return Notice(title, body[:BODY_CHARACTERS_MAX], news[0].grade, alerts)
 
 
 def write_test(node: str, outlook: str) -> Notice:
-    """Write the notice of `smtpmesh notify test`."""
+    """Write the notice of `smtpmesh notify test`. It is a warning, because pagers show no other kind."""
     text = f"This is a test from node {node}. You will be told here when a warning begins, gets worse and ends."
-    return Notice("smtpmesh TEST: notices reach you", f"{text}\n\n{outlook[:TEXT_CHARACTERS_MAX]}".strip(), Grade.OVER)
+    body = f"{text}\n\n{outlook[:TEXT_CHARACTERS_MAX]}".strip()
+    return Notice("smtpmesh TEST: notices reach you", body, Grade.WARNING)
 
 
-def find_step(cause: str, subject: str) -> str:
-    """Return the next step for a reader of `health`. It is empty if notices only refer to that command."""
-    return "" if _get_words(cause).refers_to_health else _write_step(cause, subject)
+def describe_untested(incident: Incident, now_s: float) -> Finding:
+    """Return the note in `health` about the untested trouble of a host."""
+    last = incident.get_sighting(incident.present)
+    deeds = (debt.need.deed for debt in incident.debts.values() if not debt.was_met)
+    awaited = " and ".join(dict.fromkeys(AWAITED.get(deed, "works") for deed in deeds))
+    ago = duration(now_s - incident.shown_at_s)
+    text = f"{last.subject} is untested until it {awaited}; {ago} ago the warning was: {last.text}"
+    return Finding(Cause.EXIT_UNTESTED, last.subject, NOTE, tidy_line(text))
 
 
-def _write_step(cause: str, subject: str) -> str:
-    return _get_words(cause).step.replace("{}", shlex.quote(subject))
+def _join_hosts(news: Sequence[News], shown: Sequence[Sighting]) -> Iterator[News]:
+    """Yield the news, with the end of a host's trouble as an improvement if that host has other trouble."""
+    for item in news:
+        rest = [other for other in shown if other.is_of_host and other.subject == item.sighting.subject]
+        if item.grade or not (rest and item.sighting.is_of_host):
+            yield item
+        else:
+            worst = max(rest, key=lambda other: other.grade)
+            yield replace(item, sighting=worst, grade=worst.grade, before=Grade.OVER, ended=item.sighting)
+
+
+def _write_ending(news: Sequence[News], situation: Situation) -> list[str]:
+    """Return the paragraphs that say where mail goes, and which other trouble is open."""
+    told = [item.sighting for item in news if item.grade]
+    keys = {(item.key, item.cause) for item in told}
+    ending = [situation.outlook[:TEXT_CHARACTERS_MAX]] if situation.outlook else []
+    for words, sightings in (("Also open", situation.shown), ("Still untested", situation.untested)):
+        if others := [_write_headline(item) for item in sightings if (item.key, item.cause) not in keys]:
+            ending.append(f"{words}: {'; '.join(others)}"[:TITLE_CHARACTERS_MAX])
+    if not (told or situation.shown or situation.untested):
+        ending.append("No other trouble is open.")
+    return ending
 
 
 def _label(news: News) -> str:
@@ -145,38 +147,64 @@ def _label(news: News) -> str:
     return "CRITICAL" if news.grade is Grade.CRITICAL else "WARNING"
 
 
-def _get_words(cause: str) -> Words:
-    return WORDS.get(cause, Words(f"{cause} ({{}})", HEALTH, refers_to_health=True))
-
-
 def _write_headline(sighting: Sighting) -> str:
-    return _get_words(sighting.cause).headline.replace("{}", sighting.subject)
+    return find_words(sighting.cause, sighting.variant).headline.replace("{}", sighting.subject)
 
 
-def _choose_last_step(sighting: Sighting) -> str:
-    """Return what is left to do after an incident."""
-    if sighting.cause == Cause.EXIT_SET_ASIDE:
-        return f"Mail that it took meanwhile may be lost. To find that mail: {HEALTH}"
-    if sighting.cause in OF_HOSTS:
-        return f"Nothing, unless you want to test it: {TEST_HOST.format(shlex.quote(sighting.subject))}"
-    return "To see whether mail was harmed: smtpmesh report"
+def _write_paragraph(news: News, situation: Situation) -> str:
+    lost = situation.lost.get(news.key, "")
+    lines = _list_lines(news, lost) if news.grade else _list_last_lines(news, lost)
+    if news.is_repeat:
+        lines.append("You may have got this before: it was first sent through a host that had trouble delivering.")
+    return "\n".join(lines)
 
 
-def _write_paragraph(news: News) -> str:
+def _list_lines(news: News, lost: str) -> list[str]:
+    """Return the lines about trouble that goes on. `lost` is the command that lists the mail in doubt, if any."""
     sighting = news.sighting
-    since = f"{datetime.fromtimestamp(news.since_s, UTC):%Y-%m-%d %H:%M} UTC"
-    if news.grade is Grade.OVER:
-        return (
-            f"RESOLVED. The trouble was: {sighting.text}\n"
-            f"It began at {since}, and was seen for {duration(news.seen_at_s - news.since_s)}.\n"
-            f"Next: {_choose_last_step(sighting)}"
-        )
+    words = find_words(sighting.cause, sighting.variant)
     trend = ""
-    if news.before:
-        trend = ", worse than before" if news.grade > news.before else ", better than before"
-    return (
-        f"{_label(news)}{trend}: {sighting.text}\n"
-        f"Since {since}, seen by node {sighting.node}.\n"
-        f"Next: {_write_step(sighting.cause, sighting.subject)}\n"
-        f"More: smtpmesh docs on-call#{sighting.cause}"
-    )
+    if news.ended is not None:
+        trend = ", better than before"
+    elif news.before:
+        trend = ", worse than before"
+    lines = [
+        f"{_label(news)}{trend}: {sighting.text}",
+        f"Since {_show_time(news.since_s)}, seen by node {sighting.node}.",
+    ]
+    if news.is_untested:
+        lines.append(f"It was last seen at {_show_time(news.shown_at_s)}, and nothing has tested it since.")
+    if news.ended is not None and news.ended.cause != sighting.cause:
+        lines.append(f"This has ended: {_write_headline(news.ended)}.")
+    if sighting.cause in OF_CANARIES or sighting.variant == Variant.BY_CANARIES:
+        lines.append(CANARIES)
+    lines.append(f"Next: {write_command(words.step, sighting.subject)}")
+    if lost and sighting.cause in (Cause.EXIT_SET_ASIDE, Cause.CANARY_MISSING) and not sighting.variant:
+        lines.append(f"This lists the mail that is lost unless the canaries still arrive: {lost}")
+    lines.append(f"More: smtpmesh docs on-call#{sighting.cause}")
+    return lines
+
+
+def _list_last_lines(news: News, lost: str) -> list[str]:
+    """Return the lines about trouble that is over."""
+    sighting = news.sighting
+    host = sighting.subject
+    proof = ""
+    step = "To see whether mail was harmed: smtpmesh report"
+    if sighting.is_of_host and sighting.is_of_taking:
+        proof = f" {host} answers again." if sighting.cause == Cause.EXIT_DOWN else f" {host} accepts such mail again."
+        step = f"Nothing, unless you want to test it: {write_command(TEST_HOST, host)}"
+    elif sighting.is_of_host and sighting.cause in OF_DELIVERY:
+        proof = f" Test messages (canaries) through {host} arrive in time again."
+        step = "Nothing. No canary is missing, so do not send mail again."
+        if lost:
+            step = f"Some canaries are still missing, so mail of that time may be lost. This lists it: {lost}"
+    return [
+        f"RESOLVED.{proof} The trouble was: {sighting.text}",
+        f"It began at {_show_time(news.since_s)}, and was seen for {duration(news.shown_at_s - news.since_s)}.",
+        f"Next: {step}",
+    ]
+
+
+def _show_time(at_s: float) -> str:
+    return f"{datetime.fromtimestamp(at_s, UTC):%Y-%m-%d %H:%M} UTC"

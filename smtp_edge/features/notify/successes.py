@@ -1,0 +1,241 @@
+"""Says what a node's findings need before they end, and counts the node's successes for the needs of all nodes.
+
+It reads only memory: the router, the canaries, and its own record of recent attempts. `needs` has the rule.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from router.decision import ACCEPTED, CANCELLED, Hop, HopKind, HopState
+from router.engine import RoutingEngine
+from router.health.evidence import Standing
+from router.health.faults import Fault, FaultKind, Proof, Scope
+from router.health.streaks import name_sender
+from router.health.suspensions import group_class
+from router.links.measured_link import MeasuredLink
+from router.reading import ABOUT_THE_EXIT, About
+from smtp_edge.base.monitoring.findings import Cause, Finding, Variant
+from smtp_edge.control.partial_failover import PartialFailovers, may_blame_host
+from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.refusals import describe_addressing
+from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.features.notify.needs import RUN_MAX, Deed, Need, Tally, count_longest, count_run, estimate_share
+
+ATTEMPTS_KEPT = 2 * RUN_MAX
+"""How many of the last attempts at each smart host are remembered."""
+EARLIER_S = 3600.0
+"""The attempts in this time before some trouble also show whether the host fails only now and then."""
+NEEDS_MAX = 5
+"""The most needs of one finding. Of many refused senders or domains, those that have failed last count."""
+HARM_SHARE = 0.2
+"""The share of failures that is assumed for a host which has yielded because of its harm."""
+REFUSALS = frozenset({FaultKind.SESSIONS_FAIL, FaultKind.SUSPENDED, FaultKind.DEFERS_ALL, FaultKind.REFUSES_SOME})
+FAULTS: Mapping[str, tuple[HopState, Collection[FaultKind]]] = {
+    Cause.EXIT_DOWN: (HopState.DOWN, {FaultKind.SESSIONS_FAIL}),
+    Cause.EXIT_REFUSING: (HopState.REFUSING, REFUSALS),
+    Cause.EXIT_HANGS: (HopState.HANGING, {FaultKind.HANGS, FaultKind.UNANSWERED, FaultKind.DOMAIN_UNANSWERED}),
+    Cause.RUN_OF_REFUSALS: (HopState.REFUSING, {FaultKind.REFUSES_SOME}),
+    Cause.SENDER_REFUSED: (HopState.REFUSING, {FaultKind.REFUSES_SENDER}),
+    Cause.DOMAIN_REFUSED: (HopState.REFUSING, {FaultKind.REFUSES_DOMAIN}),
+}
+"""The state and the kinds of the router's faults from which the findings of a cause are made."""
+
+
+class CanaryFacts(Protocol):
+    """What notices ask of the canaries. `Canaries` describes the methods."""
+
+    def find_punctual_s(self, name: str) -> float | None: ...
+
+    def list_missing(self) -> list[str]: ...
+
+    def find_lost_mail(self, name: str, since_s: float) -> str: ...
+
+
+class _Attempt(NamedTuple):
+    at: float
+    has_failed: bool
+
+
+class Successes:
+    """The evidence of one node. It counts attempts only between `start` and `stop`."""
+
+    def __init__(
+        self, context: Context, engine: RoutingEngine, canaries: CanaryFacts, failovers: PartialFailovers
+    ) -> None:
+        self._context = context
+        self._engine = engine
+        self._canaries = canaries
+        self._failovers = failovers
+        self._attempts = defaultdict[str, deque[_Attempt]](lambda: deque(maxlen=ATTEMPTS_KEPT))
+        self._taken_at: dict[int, float] = {}
+        """For the key of each `SUCH_MAIL` that is needed, when the host last took such mail."""
+        self._refused_sessions: dict[str, MeasuredLink] = {}
+        """The links whose sessions a host has refused. Most probes do not log in, but those of these links do."""
+
+    def start(self) -> None:
+        self._context.hooks.attempted.attach(self._note_attempt)
+
+    def stop(self) -> None:
+        self._context.hooks.attempted.attach(self._note_attempt, when=False)
+
+    def _note_attempt(self, hop: Hop, claim: Claim, result: AttemptResult) -> None:
+        if hop.kind is not HopKind.SMART_HOST:
+            return
+        now = self._context.now()
+        if result.kind is ACCEPTED:
+            self._attempts[hop.name].append(_Attempt(now, has_failed=False))
+            if self._taken_at:
+                keys = {proof.key for proof in _list_proofs(hop, claim, result)}
+                self._taken_at.update(dict.fromkeys(keys & self._taken_at.keys(), now))
+        elif _is_failure_of_host(result):
+            self._attempts[hop.name].append(_Attempt(now, has_failed=True))
+
+    # -- needs ---------------------------------------------------------------------------------------------------------
+
+    def list_needs(self, finding: Finding) -> tuple[Need, ...]:
+        """Return the needs of a finding, as far as this node has met the failures itself."""
+        needs = sorted(self._find_needs(finding), key=lambda need: -need.failed_at_s)
+        return tuple(needs[:NEEDS_MAX])
+
+    def _find_needs(self, finding: Finding) -> Iterator[Need]:
+        host = finding.subject
+        now = self._context.now()
+        now_s = self._convert(now)
+        since_s = finding.since.timestamp() if finding.since is not None else now_s
+        for failure in finding.failures:
+            key = Proof(_hop(host), Scope.DOMAIN, name=failure.domain).key if failure.domain else 0
+            yield Need(Deed.SUCH_MAIL if key else Deed.MAIL, host, since_s, failure.at_s, key=key)
+        if finding.variant is Variant.WAY_BACK:
+            yield Need(Deed.CANARY, "", since_s, since_s)
+        elif finding.cause == Cause.EXIT_LISTED and finding.variant is not Variant.ON_TRIAL:
+            yield Need(Deed.RUN, host, now_s, now_s, RUN_MAX)
+        elif finding.cause == Cause.EXIT_HARMS:
+            yield Need(Deed.RUN, host, since_s, since_s, count_run(HARM_SHARE))
+        elif finding.cause == Cause.PARTIAL_FAILOVER and (move := self._failovers.find_last_move(host)):
+            yield Need(Deed.RUN, host, since_s, self._convert(move.at), count_run(move.share))
+        elif finding.cause in FAULTS and (link := self._engine.link(_hop(host))):
+            for fault in self._list_faults(link, finding.cause):
+                failed_at_s = self._convert(fault.failed_at) if math.isfinite(fault.failed_at) else since_s
+                deed = _choose_deed(fault, link)
+                yield Need(deed, host, since_s, failed_at_s, key=fault.proof.key if deed is Deed.SUCH_MAIL else 0)
+                if deed is Deed.LOGIN:
+                    self._refused_sessions[host] = link
+
+    def _list_faults(self, link: MeasuredLink, cause: str) -> Iterator[Fault]:
+        """Yield the present faults of a link that this node has met itself, and that bring about a cause."""
+        state, kinds = FAULTS[cause]
+        faults = self._engine.faults
+        for fault in faults.list_faults(link, self._context.now(), by_name=True):
+            is_behind = fault.state is state and fault.kind in kinds and fault.is_first_hand
+            is_too_small = cause == Cause.EXIT_REFUSING and not fault.is_outage
+            if is_behind and not is_too_small and faults.evidence.get_standing(fault).holds:
+                yield fault
+
+    def can_count(self, need: Need) -> bool:
+        """Return False for a need of canaries if the host gets none any more."""
+        return need.deed != Deed.CANARY or bool(self._list_punctual_s(need))
+
+    # -- counting ------------------------------------------------------------------------------------------------------
+
+    def count(self, needs: Collection[Need]) -> list[Tally]:
+        """Return this node's tallies for all needs that any node waits for."""
+        self._taken_at = {need.key: self._taken_at.get(need.key, -math.inf) for need in needs if need.key}
+        return [self._count(need) for need in needs]
+
+    def _count(self, need: Need) -> Tally:
+        if need.deed == Deed.CANARY:
+            return Tally(need, int(max(self._list_punctual_s(need), default=0.0) > need.failed_at_s))
+        if need.deed == Deed.SUCH_MAIL:
+            is_taken = self._convert(self._taken_at.get(need.key, -math.inf)) > need.failed_at_s
+            return Tally(need, int(is_taken or self._is_over_elsewhere(need)))
+        offset_s = self._convert(0.0)
+        first = need.since_s - EARLIER_S - offset_s
+        attempts = [item for item in self._attempts.get(need.host, ()) if item.at >= first]
+        failed_at_s = max((item.at + offset_s for item in attempts if item.has_failed), default=0.0)
+        has_failed = [item.has_failed for item in attempts]
+        count = count_run(estimate_share(has_failed))
+        need = need.merge(replace(need, failed_at_s=failed_at_s, count=count, failures=count_longest(has_failed)))
+        after = need.failed_at_s - offset_s
+        successes = sum(item.at > after and not item.has_failed for item in attempts)
+        has_other_success = self._find_success_s(need) > need.failed_at_s or self._is_over_elsewhere(need)
+        if need.count == 1 and has_other_success:
+            successes = 1
+        return Tally(need, min(successes, need.count))
+
+    def _find_success_s(self, need: Need) -> float:
+        """Return the time of the last success for a need that a probe, a canary or a test may have brought."""
+        times_s = [self._canaries.find_punctual_s(need.host) or 0.0]
+        if link := self._engine.link(_hop(need.host)):
+            times_s.append(self._convert(link.accepted_at))
+            has_logged_in = need.deed == Deed.LOGIN and self._refused_sessions.get(need.host) is link
+            if (need.deed == Deed.SESSION or has_logged_in) and not link.breaker.fault:
+                times_s.append(self._convert(link.breaker.succeeded_at))
+        return max(times_s)
+
+    def _is_over_elsewhere(self, need: Need) -> bool:
+        """Return True if the router knows of a success at another node, which may be of 0.9.0 and have no tallies."""
+        key = need.key or Proof(_hop(need.host), Scope.MAIL).key
+        episodes = self._engine.faults.evidence.episodes.values()
+        over = (episode.fault for episode in episodes if episode.standing is Standing.OVER)
+        return any(fault.proof.key == key and self._convert(fault.failed_at) > need.failed_at_s - 1 for fault in over)
+
+    def _list_punctual_s(self, need: Need) -> list[float]:
+        """Return when the last punctual canary was sent, or 0, for each host that may meet a need and gets canaries."""
+        names = [need.host] if need.host else [hop.name for hop in self._engine.arrivals.timings]
+        return [sent_s for sent_s in map(self._canaries.find_punctual_s, names) if sent_s is not None]
+
+    def _convert(self, at: float) -> float:
+        """Return the Unix time of a monotonic one."""
+        return at + self._context.clock().timestamp() - self._context.now()
+
+
+def _hop(name: str) -> Hop:
+    return Hop(HopKind.SMART_HOST, name)
+
+
+def _choose_deed(fault: Fault, link: MeasuredLink) -> Deed:
+    """Return the kind of success that contradicts a fault.
+
+    Any mail does so if the replies blame the account or the host, unless other mail has passed between them.
+    """
+    if fault.kind is FaultKind.SESSIONS_FAIL:
+        return Deed.SESSION if fault.state is HopState.DOWN else Deed.LOGIN
+    if fault.proof.scope is Scope.MAIL:
+        return Deed.MAIL
+    streak = fault.streak
+    if streak is None or fault.proof.scope is not Scope.CLASS:
+        return Deed.SUCH_MAIL
+    blames_exit = any(refusal.reading.about in ABOUT_THE_EXIT for refusal in streak.refused.values())
+    is_selective = streak.is_of_route or streak.since < link.accepted_at < streak.seen_at
+    return Deed.MAIL if blames_exit and not is_selective else Deed.SUCH_MAIL
+
+
+def _is_failure_of_host(result: AttemptResult) -> bool:
+    """Return True if an attempt has failed, and neither a limit nor its own addresses or content explain that."""
+    reading = result.reading
+    if result.kind is CANCELLED or result.own_reply or result.unable:
+        return False
+    if reading is None:
+        return True
+    is_of_message = reading.about in (About.RECIPIENT, About.SENDER) or reading.is_verdict
+    return may_blame_host(reading) and not is_of_message
+
+
+def _list_proofs(hop: Hop, claim: Claim, result: AttemptResult) -> Iterator[Proof]:
+    """Yield what an accepted message proves about its route, its sender and the domains of its recipients."""
+    class_id = group_class(claim.delivery.class_id)
+    answers = zip(claim.delivery.recipients, result.replies, strict=False)
+    mail = describe_addressing(claim, [recipient for recipient, reply in answers if reply and reply.positive])
+    yield Proof(hop, Scope.CLASS, class_id)
+    yield Proof(hop, Scope.SENDER, class_id, mail.sender)
+    yield Proof(hop, Scope.SENDER, class_id, name_sender(mail.sender))
+    for domain in mail.domains:
+        yield Proof(hop, Scope.DOMAIN, class_id, domain)
+        yield Proof(hop, Scope.DOMAIN, name=domain)
