@@ -82,7 +82,7 @@ def test_the_reason_comes_from_the_relay_that_has_the_exit_whichever_is_asked_fi
     mesh.kill("out", at=2)
     send(mesh.run(3), "a", 2)
     (finding,) = mesh.run(20).health()
-    assert (finding.text, finding.nodes) == ("out is down: connect: connection refused", ("a", "b"))
+    assert (finding.text, finding.nodes) == ("out is down at out.test:25: connect: connection refused", ("a", "b"))
 
 
 def test_a_stop_does_not_give_the_held_mail_of_one_relay_as_that_of_all(mesh: Mesh) -> None:

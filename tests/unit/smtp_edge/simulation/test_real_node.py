@@ -205,7 +205,7 @@ def test_health_names_a_dead_host_and_a_dead_relay_until_they_are_back(mesh: Mes
     mesh.kill("b")
     send(mesh, "a", 1)
     assert set(read_health(mesh.run(10))) == {
-        (2, "a", "out is down: connect: connection refused"),
+        (2, "a", "out is down at out.test:25: connect: connection refused"),
         (2, "a", "unreachable: b"),
     }
     mesh.restart("out")

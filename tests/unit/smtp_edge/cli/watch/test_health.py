@@ -27,7 +27,7 @@ from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new, 
 
 BOTH_DOWN = (
     "relay-a: no way out for default, partners (1 waiting); "
-    "cause 1: a is down: connect-failed; cause 2: b is down: connect-failed | "
+    "cause 1: a is down at a.example:25: connect-failed; cause 2: b is down at b.example:25: connect-failed | "
 )
 
 
@@ -86,8 +86,11 @@ def test_a_problem_that_a_part_reports_is_shown_until_it_is_cleared(well: Served
 @pytest.mark.parametrize(
     ("hop", "start"),
     [
-        ("host:b", "SMTPMESH WARNING - relay-a: b is down: connect-failed | "),
-        ("host:a", "SMTPMESH CRITICAL - relay-a: a is down: connect-failed (no way out for partners) | "),
+        ("host:b", "SMTPMESH WARNING - relay-a: b is down at b.example:25: connect-failed | "),
+        (
+            "host:a",
+            "SMTPMESH CRITICAL - relay-a: a is down at a.example:25: connect-failed (no way out for partners) |",
+        ),
     ],
 )
 def test_an_exit_that_is_down_is_critical_if_a_route_has_no_other(well: Served, hop: str, start: str) -> None:
@@ -269,7 +272,9 @@ def test_health_in_json_names_every_finding(well: Served) -> None:
     shown = json.loads(result.stdout)
     assert result.exit_code == 1
     assert (shown["status"], shown["node"]) == ("WARNING", "relay-a")
-    assert [(it["level"], it["text"]) for it in shown["findings"]] == [("WARNING", "b is down: connect-failed")]
+    assert [(it["level"], it["text"]) for it in shown["findings"]] == [
+        ("WARNING", "b is down at b.example:25: connect-failed")
+    ]
     assert shown["measured"]["headroom"] == 100
 
 
