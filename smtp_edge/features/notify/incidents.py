@@ -361,7 +361,9 @@ class Incidents(Struct):
                 return name
         old = self.by_key.get(key)
         if old is not None and old.is_untested and now_s - old.shown_at_s >= APART_S:
-            self.by_key[f"{key}/{old.last.cause}"] = old
+            moved = f"{key}/{old.last.cause}"
+            old.debts = self.by_key.get(moved, old).debts | old.debts
+            self.by_key[moved] = old
             told = {target: Mark(max(int(now_s), mark.at_s + 1)) for target, mark in old.told.items()}
             self.by_key[key] = Incident(sighting, now_s, now_s, told=told)
         return key

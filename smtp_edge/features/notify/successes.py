@@ -115,7 +115,8 @@ class Successes:
         if finding.variant is Variant.WAY_BACK:
             yield Need(Deed.CANARY, "", since_s, since_s)
         elif finding.cause == Cause.EXIT_LISTED and finding.variant is not Variant.ON_TRIAL:
-            yield Need(Deed.RUN, host, now_s, now_s, RUN_MAX)
+            minute_s = now_s // 60 * 60
+            yield Need(Deed.RUN, host, minute_s, minute_s, RUN_MAX)
         elif finding.cause == Cause.EXIT_HARMS:
             yield Need(Deed.RUN, host, since_s, since_s, count_run(HARM_SHARE))
         elif finding.cause == Cause.PARTIAL_FAILOVER and (move := self._failovers.find_last_move(host)):
@@ -192,8 +193,8 @@ class Successes:
         return [sent_s for sent_s in map(self._canaries.find_punctual_s, names) if sent_s is not None]
 
     def _convert(self, at: float) -> float:
-        """Return the Unix time of a monotonic one."""
-        return at + self._context.clock().timestamp() - self._context.now()
+        """Return the Unix time of a monotonic one. It is rounded, or each look would change the board."""
+        return round(at + self._context.clock().timestamp() - self._context.now(), 2)
 
 
 def _hop(name: str) -> Hop:

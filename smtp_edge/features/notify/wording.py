@@ -133,7 +133,10 @@ def _write_ending(news: Sequence[News], situation: Situation) -> list[str]:
     told = [item.sighting for item in news if item.grade]
     keys = {(item.key, item.cause) for item in told}
     ending = [situation.outlook[:TEXT_CHARACTERS_MAX]] if situation.outlook else []
-    for words, sightings in (("Also open", situation.shown), ("Still untested", situation.untested)):
+    for words, sightings in (
+        ("Also open", situation.shown),
+        ("Still untested, and perhaps not over", situation.untested),
+    ):
         if others := [_write_headline(item) for item in sightings if (item.key, item.cause) not in keys]:
             ending.append(f"{words}: {'; '.join(others)}"[:TITLE_CHARACTERS_MAX])
     if not (told or situation.shown or situation.untested):
@@ -175,7 +178,7 @@ def _list_lines(news: News, lost: str) -> list[str]:
     if news.is_untested:
         lines.append(f"It was last seen at {_show_time(news.shown_at_s)}, and nothing has tested it since.")
     if news.ended is not None and news.ended.cause != sighting.cause:
-        lines.append(f"This has ended: {_write_headline(news.ended)}.")
+        lines.append(f'The earlier warning "{_write_headline(news.ended)}" has ended.')
     if sighting.cause in OF_CANARIES or sighting.variant == Variant.BY_CANARIES:
         lines.append(CANARIES)
     lines.append(f"Next: {write_command(words.step, sighting.subject)}")
@@ -198,9 +201,9 @@ def _list_last_lines(news: News, lost: str) -> list[str]:
         proof = f" Test messages (canaries) through {host} arrive in time again."
         step = "Nothing. No canary is missing, so do not send mail again."
         if lost:
-            step = f"Some canaries are still missing, so mail of that time may be lost. This lists it: {lost}"
+            step = f"Some canaries are still missing, so mail may be lost. List it, and send again what matters: {lost}"
     return [
-        f"RESOLVED.{proof} The trouble was: {sighting.text}",
+        f"RESOLVED.{proof} The warning had said: {sighting.text}",
         f"It began at {_show_time(news.since_s)}, and was seen for {duration(news.shown_at_s - news.since_s)}.",
         f"Next: {step}",
     ]

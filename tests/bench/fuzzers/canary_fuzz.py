@@ -33,7 +33,7 @@ def one_input(data: bytes) -> None:
     except ValueError:
         return
     assert parse_report(report.encode()) == report
-    list(judge_canaries({name: it.merge(it) for name, it in report.hosts.items()}, CanarySettings(), 0, refusals={}))
+    list(judge_canaries({name: it.merge(it) for name, it in report.hosts.items()}, CanarySettings(), 0))
 
 
 def seeds(folder: Path) -> int:

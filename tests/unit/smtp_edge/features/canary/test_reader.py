@@ -16,13 +16,17 @@ from smtp_edge.features.canary.mailbox import Mailbox, MailboxError
 
 
 async def test_the_pause_doubles_after_each_error_and_is_longest_after_a_refused_login(monkeypatch):
-    errors = [None, *[MailboxError("down")] * 6, None, MailboxError("refused", is_login=True)]
+    errors = [None, None, *[MailboxError("down")] * 6, None, MailboxError("refused", is_login=True)]
     pauses = []
+    timed = []
+
+    def note_found(_token, *, is_junk, is_timed):
+        timed.append(is_timed)
 
     async def visit(*_):
         if error := errors[len(pauses)]:
             raise error
-        return []
+        return [("token", False)]
 
     async def sleep(seconds):
         pauses.append(seconds)
@@ -33,9 +37,10 @@ async def test_the_pause_doubles_after_each_error_and_is_longest_after_a_refused
     monkeypatch.setattr(reader, "asyncio", SimpleNamespace(sleep=sleep))
     outbound = SimpleNamespace(files=SimpleNamespace(create_context=print, find_password=str))
     canary = CanarySettings(imap="imap://127.0.0.1", password_file=Path("password"))
-    reading = reader.MailboxReader(outbound, Problems(), print, bool, lambda: datetime.now(UTC))
+    reading = reader.MailboxReader(outbound, Problems(), note_found, bool, lambda: datetime.now(UTC))
     reading.configure(SimpleNamespace(canary=canary, smart_host=()))
     reading.is_wanted = True
     with pytest.raises(asyncio.CancelledError):
         await reading.run()
-    assert pauses == [15, 30, 60, 120, 240, 300, 300, 15, 300]
+    assert pauses == [15, 15, 30, 60, 120, 240, 300, 300, 15, 300]
+    assert timed == [False, True, False]

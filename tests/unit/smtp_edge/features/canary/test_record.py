@@ -11,7 +11,15 @@ from msgspec.structs import replace
 
 from gossip.wire.sharding import CANARIES_BYTES_MAX
 from smtp_edge.config.sections.canary import HOSTS_MAX
-from smtp_edge.features.canary.record import Arrival, Canary, CanaryReport, CanaryVerdict, HostRecord, parse_report
+from smtp_edge.features.canary.record import (
+    Arrival,
+    Blame,
+    Canary,
+    CanaryReport,
+    CanaryVerdict,
+    HostRecord,
+    parse_report,
+)
 
 numbers = st.integers(0, 20)
 canaries = st.builds(Canary, numbers, st.integers(0, 2))
@@ -62,7 +70,7 @@ def test_a_damaged_report_raises_only_value_error(record, at, text):
 
 
 def test_a_report_of_a_later_release_with_further_fields_is_read():
-    report = parse_report('[{"a":[[3,5,"new"],[],null,0,0,null,[],0,0,0,"new"]},"key",[],false,[],[],"new"]')
+    report = parse_report('[{"a":[[3,5,"new"],[],null,0,0,null,[],0,0,0,null,0,0,0,"new"]},"key",[],false,[],[],"new"]')
     assert report.hosts["a"].sent.number == 3
 
 
@@ -89,3 +97,27 @@ def test_the_report_on_the_most_hosts_fits_into_gossip():
 def test_a_host_that_has_returned_in_release_0_8_is_punctual():
     report = parse_report('[{"a":[[14,9],[13,14],[[14,9],500,"",false],10,2,[10,[1,1],7,{},[0,0]]]}]')
     assert report.hosts["a"].with_conclusions(300, 10).punctuality == "punctual"
+
+
+def test_a_refusal_keeps_a_host_from_being_idle_until_it_accepts_a_canary():
+    record = HostRecord(Canary(5)).with_arrival(Arrival(Canary(4), 1))
+    refused = record.with_refusal(Canary(5), Blame.ALL_MAIL, "554 " + "paused " * 99)
+    assert parse_report(CanaryReport({"a": refused}).encode()).hosts["a"] == refused
+    assert (record.is_idle, refused.is_idle, record.merge(refused).is_idle) == (True, False, False)
+    assert refused.merge(refused.with_acceptance(6)).open_refusal is None
+
+
+def test_other_mail_between_refusals_shows_that_only_canaries_are_refused():
+    refused = HostRecord(Canary(5), used_after=4).with_refusal(Canary(5), Blame.ALL_MAIL, "554")
+    assert refused.with_refusal(Canary(6), Blame.ALL_MAIL, "554").refusal.blame is Blame.ALL_MAIL
+    used = refused.merge(HostRecord(used_after=5))
+    assert used.with_refusal(Canary(6), Blame.ALL_MAIL, "554").refusal.blame is Blame.CANARY
+
+
+def test_only_canaries_in_a_row_count_as_junk():
+    record = HostRecord()
+    counts = []
+    for number, is_junk in enumerate([True, False, True, True], 1):
+        record = record.with_arrival(Arrival(Canary(number), 1, is_junk=is_junk))
+        counts.append(record.junk_count)
+    assert counts == [1, 0, 1, 2]

@@ -1,8 +1,10 @@
 """Which notices follow from findings that come and go, and when."""
 
+import msgspec
 import pytest
 
-from smtp_edge.features.notify.incidents import Grade, Incidents, Mark, Sighting
+from smtp_edge.features.notify.incidents import LAPSE_S, Grade, Incidents, Mark, Sighting
+from smtp_edge.features.notify.needs import Deed, Need, Tally, count_run, estimate_share, is_met
 from smtp_edge.features.notify.schedule import GATHER_S, Schedule
 
 START_S = 1_800_000_000
@@ -11,17 +13,31 @@ DOWN = Sighting("exit-down", "ses", Grade.OUTAGE, "", "a")
 STOPS_MAIL = Sighting("exit-down", "ses", Grade.CRITICAL, "", "a")
 DEAD = Sighting("node-unreachable", "b", Grade.WARNING, "", "a")
 STOPPED = Sighting("node-stopped", "b", Grade.WARNING, "", "a")
+REFUSING = Sighting("exit-refusing", "ses", Grade.OUTAGE, "", "a")
+SENDER = Sighting("sender-refused", "ses", Grade.WARNING, "", "a", needs=(Need(Deed.SUCH_MAIL, "ses", 0, 0, key=7),))
+MAILBOX = Sighting("canary-mailbox", "canary", Grade.WARNING, "", "a")
 THROTTLED = Sighting("throttled", "ses", Grade.WARNING, "", "a")
 
 
-def play(spans, *, turn=0, fails_until=0, untested_until=0, duration_s=3000, step_s=5):
-    """Show each sighting from one second until another, and return the grades of each attempt by its second."""
-    incidents = Incidents()
+def observe(incidents, seen, now, *, shown=tuple(Deed), hosts=("ses",)):
+    """Let the incidents see some findings, and enough successes of the deeds that are `shown`."""
+    incidents.observe(seen, hosts, START_S + now)
+    needs = [debt.need for debt in incidents.list_debts() if debt.need.deed in shown]
+    tallies = {need.id: [Tally(need, need.count)] for need in needs}
+    incidents.settle(tallies, START_S + now, is_held=lambda _: False, can_be_met=lambda need: need.host in hosts)
+
+
+def play(spans, *, turn=0, fails_until=0, untested=None, duration_s=3000, step_s=5, incidents=None):
+    """Show each sighting from one second until another, and return the grades of each attempt by its second.
+
+    `untested` has the second before which nothing shows a deed.
+    """
+    incidents = Incidents() if incidents is None else incidents
     schedule = Schedule()
     attempts = {}
     for now in range(0, duration_s, step_s):
         seen = [sighting for sighting, since, until in spans if since <= now < until]
-        incidents.observe(seen, lambda _, now=now: now < untested_until, START_S + now)
+        observe(incidents, seen, now, shown=[deed for deed in Deed if now >= (untested or {}).get(deed, 0)])
         news = list(incidents.list_news("chat", START_S))
         expects_more = any(item.changes_within(GATHER_S, START_S + now) for item in incidents.by_key.values())
         if schedule.is_due(news, turn, now, expects_more=expects_more):
@@ -41,6 +57,8 @@ CASES = {
     "a node": ([(DEAD, 0, 201)], {60: "WARNING", 260: "OVER"}),
     "a restart with mail": ([(STOPPED, 0, 300)], {}),
     "a node that stays stopped": ([(STOPPED, 0, 3000)], {600: "WARNING"}),
+    "a busy mailbox": ([(MAILBOX, 0, 890)], {}),
+    "a broken mailbox": ([(MAILBOX, 0, 3000)], {900: "WARNING"}),
     "a campaign": ([(THROTTLED, 0, 2000)], {}),
     "the same minute": ([(DOWN, 0, 3000), (DEAD, 45, 3000)], {105: "OUTAGE WARNING"}),
     "worse for a moment": ([(DOWN, 0, 3000), (STOPS_MAIL, 200, 230)], {60: "OUTAGE"}),
@@ -64,7 +82,63 @@ def test_a_later_node_leaves_time_to_those_before_it():
 
 
 def test_untested_trouble_does_not_end():
-    assert play([(DOWN, 0, 100)], untested_until=2001) == {60: "OUTAGE", 2300: "OVER"}
+    assert play([(DOWN, 0, 100)], untested={Deed.SESSION: 2001}) == {60: "OUTAGE", 2300: "OVER"}
+
+
+def test_untested_trouble_that_is_seen_again_is_not_told_again():
+    assert play([(PARTIAL, 0, 100), (PARTIAL, 2000, 2200)], untested={Deed.RUN: 9999}) == {60: "WARNING"}
+
+
+def test_untested_trouble_neither_hides_new_trouble_nor_keeps_it_open():
+    spans = [(PARTIAL, 0, 100), (SENDER, 1000, 1201)]
+    assert play(spans, untested={Deed.RUN: 2001}) == {60: "WARNING", 1060: "WARNING", 1500: "OVER", 2300: "OVER"}
+
+
+def test_one_success_after_few_failures_is_believed_only_after_a_long_quiet():
+    assert play([(REFUSING, 0, 101)]) == {60: "OUTAGE", 1600: "OVER"}
+
+
+@pytest.mark.parametrize(("hosts", "until"), [(["ses"], LAPSE_S), ([], 300)], ids=["a week", "removed"])
+def test_untested_trouble_lapses_without_news(hosts, until):
+    incidents = Incidents()
+    play([(DOWN, 0, 101)], untested={Deed.SESSION: 9999}, duration_s=200, incidents=incidents)
+    observe(incidents, [], 99 + until, shown=(), hosts=hosts)
+    assert len(incidents.list_untested()) == 1
+    observe(incidents, [], 101 + until, shown=(), hosts=hosts)
+    assert (incidents.list_untested(), list(incidents.list_news("chat", START_S))) == ([], [])
+
+
+@pytest.mark.parametrize(("count", "is_believed"), [(1, True), (0, False)], ids=["this release", "0.9.0"])
+def test_the_end_that_another_node_has_told_is_believed_unless_it_needed_no_evidence(count, is_believed):
+    incidents = Incidents()
+    play([(SENDER, 0, 101)], untested={Deed.SUCH_MAIL: 9999}, duration_s=200, incidents=incidents)
+    incidents.merge({SENDER.key: {"chat": Mark(START_S + 200, Grade.OVER, START_S, count)}})
+    assert bool(incidents.list_untested()) is not is_believed
+
+
+def test_an_incident_that_0_9_0_has_saved_is_not_told_again_and_needs_evidence():
+    last = {"cause": "canary-late", "subject": "ses", "grade": 1, "text": "", "node": "a", "routes": []}
+    incident = {"last": last, "since_s": START_S - 99, "seen_at_s": START_S - 9, "present": 1, "ripe_at_s": 1}
+    incident |= {"spells": {"1": {"left_s": -1, "ends_at_s": START_S}}, "told": {"chat": [START_S - 30, 1, START_S]}}
+    saved = {"by_key": {"canary-late:ses": incident}, "observed_at_s": START_S - 9, "refusing": ["ses"]}
+    incidents = msgspec.json.decode(msgspec.json.encode(saved), type=Incidents)
+    incidents.upgrade()
+    late = Sighting("canary-late", "ses", Grade.WARNING, "", "a")
+    assert play([(late, 100, 200)], untested={Deed.CANARY: 1001}, incidents=incidents) == {1300: "OVER"}
+
+
+def test_the_successes_of_all_nodes_count_if_they_follow_the_last_failure():
+    need = Need(Deed.RUN, "ses", 0, 100, count=10)
+    assert is_met(need, [Tally(need, 6), Tally(need, 4)])
+    assert not is_met(need, [Tally(need, 6), Tally(Need(Deed.RUN, "ses", 0, 90, count=10), 4)])
+
+
+@pytest.mark.parametrize(
+    ("attempts", "count"),
+    [("", 1), ("..xxxx..", 1), ("xxx....x", 1), ("x..x..x.", 17), ("x" + ("." * 20 + "x") * 2, 60)],
+)
+def test_the_rarer_the_failures_the_more_successes_are_needed(attempts, count):
+    assert count_run(estimate_share([letter == "x" for letter in attempts])) == count
 
 
 def test_a_target_that_has_missed_an_incident_hears_only_that_it_is_over():
@@ -81,7 +155,7 @@ def test_a_mark_from_a_clock_that_is_ahead_does_not_repeat_the_end():
     incidents = Incidents()
     ahead = {DEAD.key: {"chat": Mark(START_S + 9000, Grade.WARNING)}}
     for now in range(0, 200, 10):
-        incidents.observe([DEAD] if now < 100 else [], lambda _: False, START_S + now)
+        observe(incidents, [DEAD] if now < 100 else [], now)
     incidents.merge(ahead)
     (end,) = incidents.list_news("chat", START_S)
     incidents.record_told("chat", [end], START_S + 200)

@@ -179,3 +179,25 @@ def test_a_campaign_and_a_rolling_restart_tell_nothing(mesh, chat):
     mesh.run(60)
     assert mesh.delivered > 350
     assert chat.titles == []
+
+
+def test_the_last_word_of_a_dead_node_keeps_no_incident_open(mesh, chat):
+    chat.start("ab")
+    mesh.kill("ses")
+    mesh.run(150)
+    mesh.kill("b")
+    mesh.restart("ses")
+    mesh.run(450)
+    assert "RESOLVED: ses is down" in chat.titles
+
+
+def test_a_notice_that_one_host_refuses_takes_the_next(mesh, chat):
+    chat.start(to="ops@example.org", replies=[HostReply("554 Address is not verified", "rcpt", recipient="ops@*")])
+    reasons = {}
+
+    async def send_test(node):
+        reasons.update(await node.notifier.send_test("a"))
+
+    mesh.relays["a"].order(send_test)
+    mesh.run(5)
+    assert reasons["the mailbox notify.to"] == ""

@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
 from smtp_edge.features.notify.board import Board, decode_board, encode_board
 from smtp_edge.features.notify.incidents import Grade, Mark, News, Sighting
-from smtp_edge.features.notify.wording import build_sighting, make_harmless, write_notice
+from smtp_edge.features.notify.wording import Situation, build_sighting, make_harmless, write_notice
+from smtp_edge.features.notify.words import VARIANTS, WORDS
 
 MANY = tuple(Sighting("exit-down", f"host{number}", Grade.OUTAGE, "é" * 450, "mx1") for number in range(100))
 
@@ -15,8 +16,8 @@ MANY = tuple(Sighting("exit-down", f"host{number}", Grade.OUTAGE, "é" * 450, "m
 def test_a_notice_has_the_reply_the_way_of_the_mail_and_the_next_command():
     text = "ses refuses mail: 554 not verified: ann@example.net"
     sighting = build_sighting(Finding(Cause.EXIT_REFUSING, "ses", WARNING, text, nodes=("mx1",)))
-    news = News(sighting, sighting.grade, Grade.WARNING, 1_800_000_000, 1_800_000_060)
-    notice = write_notice([news], [sighting], "Mail now leaves through spare.")
+    news = News(sighting.key, sighting, sighting.grade, Grade.WARNING, 1_800_000_000, 1_800_000_060)
+    notice = write_notice([news], Situation([sighting], outlook="Mail now leaves through spare."))
     assert notice.title == "smtpmesh WARNING: ses refuses mail"
     assert notice.body.splitlines() == [
         "WARNING, worse than before: ses refuses mail: 554 not verified: (hidden)＠example.net",
@@ -35,12 +36,32 @@ def test_no_address_is_passed_on(quoted):
     assert "ann" not in make_harmless(f"550 {quoted}: unknown")
 
 
+def test_each_cause_has_a_title_in_plain_words():
+    assert list(WORDS) == list(Cause)
+    headlines = [words.headline for words in (*WORDS.values(), *VARIANTS.values())]
+    assert [text for text in headlines if any(cause in text for cause in Cause if "-" in cause)] == []
+
+
+def test_the_end_of_one_trouble_is_no_resolved_while_its_host_has_another():
+    down = Sighting("exit-down", "ses", Grade.OUTAGE, "ses is down", "mx1")
+    late = Sighting("canary-late", "ses", Grade.WARNING, "ses delivers late", "mx1")
+    end = News(down.key, down, Grade.OVER, Grade.OUTAGE, 0, 60)
+    notice = write_notice([end], Situation([late]))
+    assert notice.title == "smtpmesh WARNING: ses delivers late"
+    assert "better than before" in notice.body
+    assert '"ses is down" has ended.' in notice.body
+    notice = write_notice([end], Situation(untested=[late]))
+    assert notice.title == "smtpmesh RESOLVED: ses is down"
+    assert notice.body.endswith("Still untested, and perhaps not over: ses delivers late")
+
+
 def test_a_reply_calls_nobody_and_hides_no_link():
     assert make_harmless("@channel <!here>\r\n[ok](http://a.test)") == "＠channel ‹!here›  [ok] (http://a.test)"
 
 
 def test_much_news_fits_into_one_message_of_discord():
-    notice = write_notice([News(item, item.grade, Grade.OVER, 0, 0) for item in MANY[:50]], MANY, "x" * 5000)
+    news = [News(item.key, item, item.grade, Grade.OVER, 0, 0) for item in MANY[:50]]
+    notice = write_notice(news, Situation(MANY, outlook="x" * 5000))
     assert len(notice.title + notice.body) < 2000
     assert "49 more changes" in notice.body
 

@@ -1,0 +1,144 @@
+"""At a site with real times, the notices that arrive by mail are true. `bench notices` plays more such days."""
+
+import pytest
+from msgspec.structs import replace
+
+from tests.bench.benchmarks.incidents import INCIDENTS
+from tests.long_form import FULL, for_release
+from tests.support.simulation.on_call import CANARY, MINUTE, PAUSED, open_site
+from tests.support.simulation.on_call_days import DENIED, FAULTS, play_calm_hours, play_day
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def site():
+    with open_site() as site:
+        site.run_until(2 * MINUTE)
+        yield site
+
+
+def list_findings(site):
+    return [(finding.cause, finding.level) for finding in site.mesh.health(notes=True)]
+
+
+def set_ses_aside(site):
+    site.send_until(20 * MINUTE)
+    site.delay_s["ses"] = lambda to: None if to == CANARY else 2
+    site.run_until(22 * MINUTE)
+    assert site.titles == ["WARNING: ses does not deliver"]
+
+
+def test_the_days_have_the_faults_of_the_published_incidents():
+    assert INCIDENTS.keys() <= FAULTS.keys()
+
+
+@pytest.mark.parametrize("seed", [17, 18, 19, 22, *for_release(2, 4, 6, 7, 10, 11, 14, 20, 23)])
+def test_a_drawn_day(seed):
+    day = play_day(seed)
+    assert not day.mistakes, day.describe()
+    assert bool(day.letters) is not day.fault.is_blip
+
+
+def test_calm_hours_tell_nothing():
+    calm = play_calm_hours(24 if FULL else 2, seed=1)
+    assert (calm.titles, calm.at_spare) == ([], 0)
+
+
+def test_a_pause_that_only_canaries_meet_is_told_as_a_refusal_and_ends_with_a_canary(site):
+    site.refuse("ses", PAUSED)
+    site.run_until(75 * MINUTE)
+    assert site.titles == ["WARNING: ses refuses mail"]
+    assert "Sending paused" in site.notices[0].body
+    assert "Mail now leaves through sendgrid." in site.notices[0].body
+    site.reload()
+    site.restart()
+    site.run_until(90 * MINUTE)
+    assert (len(site.notices), list_findings(site)) == (1, [("exit-refusing", 1)])
+    site.refuse("ses")
+    site.run_until(102 * MINUTE)
+    assert (site.titles[1:], list_findings(site)) == (["RESOLVED: ses refuses mail"], [])
+
+
+def test_a_refused_sender_stays_a_note_until_its_own_mail_passes(site):
+    site.refuse("ses", "554 Message rejected: Email address is not verified", sender="shop@*")
+    site.send_until(6 * MINUTE, 30, sender="shop@example.org")
+    site.send_until(40 * MINUTE)
+    site.run_until(15 * MINUTE)
+    site.restart()
+    site.run_until(25 * MINUTE)
+    assert (site.titles, list_findings(site)) == (["WARNING: ses refuses a sender"], [("exit-untested", 0)])
+    assert "Authorise the sender" in site.notices[0].body
+    site.mesh.kill("ses")
+    site.run_until(28 * MINUTE)
+    site.mesh.restart("ses")
+    site.run_until(35 * MINUTE)
+    assert site.titles[1:] == ["WARNING: ses is down", "RESOLVED: ses is down"]
+    assert "Still untested, and perhaps not over: ses refuses a sender" in site.notices[2].body
+    site.refuse("ses")
+    site.send(sender="shop@example.org")
+    site.run_until(42 * MINUTE)
+    assert (site.titles[3:], list_findings(site)) == (["RESOLVED: ses refuses a sender"], [])
+
+
+def test_a_partial_fault_does_not_end_with_the_mail_and_lapses_with_its_host(site):
+    site.refuse("ses", DENIED, recipient="receipt*")
+    site.send_until(12 * MINUTE, 20)
+    site.send_until(12 * MINUTE, 40, "receipt{}@example.net")
+    site.run_until(14 * MINUTE)
+    site.restart()
+    site.run_until(25 * MINUTE)
+    assert (site.titles, list_findings(site)) == (["WARNING: ses refuses a part of the mail"], [("exit-untested", 0)])
+    (relay,) = site.mesh.relays.values()
+    routes = tuple(replace(route, via=("sendgrid",)) for route in relay.settings.route)
+    relay.reload(replace(relay.settings, smart_host=relay.settings.smart_host[1:], route=routes))
+    site.run_until(35 * MINUTE)
+    assert (len(site.notices), list_findings(site)) == (1, [])
+
+
+def test_malformed_recipients_do_not_blame_their_sender(site):
+    site.refuse("ses", "554 Transaction failed: Illegal address", recipient="bad*")
+    for _ in range(4):
+        site.send("bad{}@example.net")
+    site.run_until(6 * MINUTE)
+    assert site.notices
+    assert "Authorise" not in site.notices[0].body
+
+
+@pytest.mark.parametrize("delay_s", [20 * MINUTE, None], ids=["late", "lost"])
+def test_mail_is_called_lost_only_if_canaries_stay_away_whichever_process_has_sent_them(site, delay_s):
+    site.send_until(60 * MINUTE, 90)
+    site.delay_s["ses"] = lambda _: delay_s
+    site.run_until(20 * MINUTE)
+    site.restart()
+    site.run_until(42 * MINUTE)
+    del site.delay_s["ses"]
+    site.run_until(60 * MINUTE)
+    assert [title.partition(":")[0] for title in site.titles] == ["WARNING", "RESOLVED"]
+    assert ("may be lost" in site.notices[1].body) is (delay_s is None)
+    assert any(finding.doubtful_mail for finding in site.mesh.health(notes=True)) is (delay_s is None)
+
+
+def test_a_host_that_is_set_aside_takes_a_notice_as_the_last_one_and_another_repeats_it(site):
+    set_ses_aside(site)
+    assert "suppression list" in site.notices[0].body
+    taken = len(site.taken["ses"])
+    site.mesh.kill("sendgrid")
+    site.send_until(25 * MINUTE)
+    site.run_until(30 * MINUTE)
+    assert [(letter.host, letter.title[:8]) for letter in site.letters[1:]] == [("ses", "CRITICAL")]
+    assert len(site.taken["ses"]) == taken
+    site.mesh.restart("sendgrid")
+    site.run_until(33 * MINUTE)
+    (repeat,) = site.letters[2:]
+    assert repeat.host == "sendgrid"
+    assert "You may have got this before" in repeat.body
+
+
+def test_a_host_that_is_set_aside_and_drained_takes_no_notice(site):
+    set_ses_aside(site)
+    site.mesh.drain("ses")
+    site.mesh.kill("sendgrid")
+    site.run_until(27 * MINUTE)
+    assert len(site.letters) == 1
+    assert ("notify-fails", 1) in list_findings(site)
