@@ -221,7 +221,8 @@ class Incident(Struct):
         """Add the needs of a finding, or the usual one of its cause if no node has named any."""
         needs = sighting.needs or ()
         is_known = any(debt.cause == sighting.cause for debt in self.debts.values())
-        if sighting.is_of_host and sighting.subject in hosts and not (needs or is_known):
+        is_of_host = sighting.is_of_host and sighting.subject in hosts
+        if is_of_host and not (needs or is_known):
             needs = (build_usual_need(sighting.cause, sighting.subject, now_s),)
         grade = Grade.OUTAGE if sighting.cause in OUTAGES else Grade.WARNING
         for need in needs:

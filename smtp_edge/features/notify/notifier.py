@@ -179,8 +179,10 @@ class Notifier:
         while True:
             board = self._observe()
             debts = [(debt.need.id, debt.was_met) for debt in self._incidents.list_debts()]
-            state = (board.told, debts, self._context.now() // SAVE_S if self._incidents.by_key else 0)
-            if (board.told or debts or saved) and state != saved:
+            period = self._context.now() // SAVE_S if self._incidents.by_key else 0
+            state = (board.told, debts, period)
+            matters = board.told or debts or saved
+            if matters and state != saved:
                 saved = state
                 await self._save()
             await asyncio.sleep(CHECK_S)
@@ -200,7 +202,7 @@ class Notifier:
         self._incidents.observe(sightings, hosts, self._read_clock())
         own = self._count_successes()
         tallies = defaultdict[str, list[Tally]](list)
-        for tally in (*own, *(item for board in boards for item in board.tallies or ())):
+        for tally in (*own, *self._list_others_tallies()):
             tallies[tally.need.id].append(tally)
         untested_in_0_9 = {pair for board in boards if board.tallies is None for pair in board.untested}
 
@@ -223,10 +225,13 @@ class Notifier:
         prefix = f"{HopKind.SMART_HOST}:"
         return {hop_id.removeprefix(prefix) for hop_id in hop_ids if hop_id.startswith(prefix)}
 
+    def _list_others_tallies(self) -> list[Tally]:
+        return [tally for board in self._boards.values() for tally in board.tallies or ()]
+
     def _count_successes(self) -> tuple[Tally, ...]:
         """Return this node's tallies for the needs of its own incidents, and for those that other nodes wait for."""
         debts = self._incidents.list_debts()
-        asked = (tally.need for board in self._boards.values() for tally in board.tallies or () if tally.is_wanted)
+        asked = (tally.need for tally in self._list_others_tallies() if tally.is_wanted)
         tallies = self._successes.count(_merge_needs((*(debt.need for debt in debts), *asked)))
         wanted = {debt.need.id for debt in debts}
         return tuple(replace(tally, is_wanted=tally.need.id in wanted) for tally in tallies)
