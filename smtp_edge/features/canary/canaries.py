@@ -445,14 +445,14 @@ class Canaries:
         return {name: record.last for name, record in self._records.items() if record.last and name in self._names}
 
     def find_punctual_s(self, name: str) -> float | None:
-        """Return when a host was sent its newest canary, in Unix seconds, if that was punctual and none is missing.
+        """Return when a host was sent its newest canary, in Unix seconds, if it was punctual and nothing is in doubt.
 
         Otherwise return 0, or None if the host gets no canaries.
         """
         if name not in self._names:
             return None
         record = self._records.get(name, HostRecord())
-        is_good = record.works and record.newest == record.newest_punctual
+        is_good = record.works and record.newest == record.newest_punctual and not record.may_refuse
         return record.last.canary.sent_ms / 1000 if record.last is not None and is_good else 0.0
 
     def list_missing(self) -> list[str]:

@@ -25,6 +25,8 @@ ARRIVALS_TO_RETURN = 2
 """A host that is set aside or late returns after this many good canaries that were sent after the verdict."""
 MISSING_MIN = 3
 """Canaries count as missing when this many in a row have stayed away. Single ones get lost by chance."""
+PROOFS_MIN = 4
+"""After an unexplained refusal, so many canaries must arrive. With fewer, a host that refuses most passes by chance."""
 JUNK_MIN = 2
 """This many canaries in a row in the junk folder are a warning. Filters misjudge single ones."""
 TRACKED_MAX = 40
@@ -157,6 +159,13 @@ class HostRecord(Struct, frozen=True, array_like=True):
         return self.refusal if is_open else None
 
     @property
+    def may_refuse(self) -> bool:
+        """Whether too few canaries have passed since the last refusal to show that the host accepts them again."""
+        if self.refusal is None or self.refusal.blame is Blame.ALL_MAIL:
+            return self.open_refusal is not None
+        return max(self.accepted, self.newest) < self.refusal.canary.number + PROOFS_MIN
+
+    @property
     def junk_count(self) -> int:
         """How many canaries in a row have gone to the junk folder."""
         is_junk = self.last is not None and self.last.is_junk
@@ -187,7 +196,7 @@ class HostRecord(Struct, frozen=True, array_like=True):
         """Whether the host has taken no mail since its last canary, and no decision waits for the next one."""
         is_new = self.last is None and self.sent.number < MISSING_MIN
         is_on_trial = is_new or self.is_late or self.is_set_aside
-        return self.used_after < self.sent.number and not is_on_trial and self.open_refusal is None
+        return self.used_after < self.sent.number and not is_on_trial and not self.may_refuse
 
     @property
     def newest(self) -> int:

@@ -26,8 +26,7 @@ QUIET_S = 60.0
 HOST_QUIET_S = 300.0
 """Replaces `QUIET_S` for a smart host, whose faults often pause. With more, people hear of the end later."""
 DOUBT_QUIET_S = 1500.0
-"""Replaces `HOST_QUIET_S` if a host has failed for less than `BRIEF_S`, and so seldom that it may do so by chance."""
-BRIEF_S = 600.0
+"""Replaces `HOST_QUIET_S` if a host has failed so seldom that its next success may be chance."""
 QUIET_MAX_S = 1800.0
 APART_S = 600.0
 """Other trouble of a host is new if the old one has not been seen for this long. With less, one fault is told twice."""
@@ -260,8 +259,8 @@ class Incident(Struct):
     def prolong(self, highest: Grade, now_s: float) -> None:
         """Let the quiet time of the spells up to a grade begin anew."""
         least_s = HOST_QUIET_S if self.last.is_of_host or self.last.is_of_taking else QUIET_S
-        is_brief = self.is_ripe and self.shown_at_s - self.since_s < BRIEF_S
-        if is_brief and any(debt.need.may_be_partial for debt in self.debts.values()):
+        lasted_s = self.shown_at_s - self.since_s
+        if self.is_ripe and any(debt.need.may_be_partial(lasted_s) for debt in self.debts.values()):
             least_s = DOUBT_QUIET_S
         quiet_s = min(max(least_s, 2 * self.pause_s), QUIET_MAX_S)
         for grade, spell in self.spells.items():
@@ -474,7 +473,13 @@ class Incidents(Struct):
 
 
 def _is_same_trouble(incident: Incident, sighting: Sighting) -> bool:
-    """Return True if a finding shares a need with an incident or, if it names none, a cause."""
+    """Return True if a finding shares a need with an incident or, if it names none, a cause.
+
+    All trouble that only a run of successes can end is the same: the host fails now and then.
+    """
+    is_partial = any(need.count > 1 for need in sighting.needs or ())
+    if is_partial and any(debt.need.count > 1 for debt in incident.debts.values()):
+        return True
     if sighting.needs:
         return any(need.id in incident.debts for need in sighting.needs)
     return any(debt.cause == sighting.cause for debt in incident.debts.values())

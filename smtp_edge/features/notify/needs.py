@@ -27,6 +27,8 @@ RUN_MAX = 60
 """The most successes in a row that are asked for. With more, the end of a rare failure is told later."""
 TOTAL_MIN = 4
 """So many failures in a row show that a host fails as a whole."""
+BRIEF_S = 600.0
+"""So does a login that is refused for this long."""
 SAME_S = 0.1
 """Closer times stand for the same failure, because each conversion from the monotonic clock differs a little."""
 
@@ -97,10 +99,13 @@ class Need(Struct, frozen=True, array_like=True):
         failures = max(self.failures, other.failures)
         return replace(self, since_s=since_s, failed_at_s=failed_at_s, count=count, failures=failures)
 
-    @property
-    def may_be_partial(self) -> bool:
-        """Whether so little mail has failed that one success says little: the host may fail only now and then."""
-        return self.deed in (Deed.MAIL, Deed.LOGIN) and self.count == 1 and self.failures < TOTAL_MIN
+    def may_be_partial(self, lasted_s: float) -> bool:
+        """Return True if so little has failed that one success says little: the host may fail only now and then.
+
+        Probes repeat a refused login, and are not counted. So it matters there for how long the trouble was seen.
+        """
+        is_brief_login = self.deed == Deed.LOGIN and lasted_s < BRIEF_S
+        return (self.deed == Deed.MAIL or is_brief_login) and self.count == 1 and self.failures < TOTAL_MIN
 
 
 class Tally(Struct, frozen=True, array_like=True):

@@ -24,7 +24,7 @@ from gossip.linkstate import NodeRecord
 from gossip.transport.local_member import Gossip
 from router.decision import HopKind
 from router.engine import RoutingEngine
-from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.findings import Cause, Finding, Variant
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.sections.notify import NotifySettings
@@ -197,7 +197,7 @@ class Notifier:
         boards = self._boards.values()
         warnings = [item for item in self._list_findings() if item.level and item.cause != Cause.NOTIFY_FAILS]
         seen = tuple(build_sighting(item, self._successes.list_needs(item)) for item in warnings)
-        sightings = [*seen, *(item for board in boards for item in board.seen)]
+        sightings = [*seen, *(self._complete(item) for board in boards for item in board.seen)]
         hosts = self._list_hosts(others) if sightings or self._incidents.by_key else set()
         self._incidents.observe(sightings, hosts, self._read_clock())
         own = self._count_successes()
@@ -217,6 +217,14 @@ class Notifier:
         for board in boards:
             self._incidents.merge(board.told)
         return self._advertise(seen, own)
+
+    def _complete(self, sighting: Sighting) -> Sighting:
+        """Return another node's finding with its variant. 0.9.0 does not tell refused canaries from missing ones."""
+        host = sighting.subject
+        if sighting.needs is not None or sighting.cause != Cause.CANARY_MISSING:
+            return sighting
+        is_refused = self._canaries.find_punctual_s(host) is not None and host not in self._canaries.list_missing()
+        return replace(sighting, variant=Variant.REFUSED) if is_refused else sighting
 
     def _list_hosts(self, others: Sequence[NodeRecord]) -> set[str]:
         """Return the names of the smart hosts of this node and the others."""

@@ -26,7 +26,16 @@ from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import describe_addressing
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptResult
-from smtp_edge.features.notify.needs import RUN_MAX, Deed, Need, Tally, count_longest, count_run, estimate_share
+from smtp_edge.features.notify.needs import (
+    RUN_MAX,
+    TOTAL_MIN,
+    Deed,
+    Need,
+    Tally,
+    count_longest,
+    count_run,
+    estimate_share,
+)
 
 ATTEMPTS_KEPT = 2 * RUN_MAX
 """How many of the last attempts at each smart host are remembered."""
@@ -110,8 +119,11 @@ class Successes:
         now_s = self._convert(now)
         since_s = finding.since.timestamp() if finding.since is not None else now_s
         for failure in finding.failures:
-            key = Proof(_hop(host), Scope.DOMAIN, name=failure.domain).key if failure.domain else 0
-            yield Need(Deed.SUCH_MAIL if key else Deed.MAIL, host, since_s, failure.at_s, key=key)
+            if failure.domain:
+                key = Proof(_hop(host), Scope.DOMAIN, name=failure.domain).key
+                yield Need(Deed.SUCH_MAIL, host, since_s, failure.at_s, key=key)
+            else:
+                yield Need(Deed.MAIL, host, since_s, failure.at_s, failures=TOTAL_MIN)
         if finding.variant is Variant.WAY_BACK:
             yield Need(Deed.CANARY, "", since_s, since_s)
         elif finding.cause == Cause.EXIT_LISTED and finding.variant is not Variant.ON_TRIAL:

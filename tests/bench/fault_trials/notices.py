@@ -10,7 +10,8 @@ a spare with 100 messages a day, and up to two reloads or restarts. A day is wro
 - A fault of which `health` has warned for five minutes, or for 20 if it is the mailbox's, is told. A blip is not.
 - At most three notices arrive, and three more if the spare's quota runs out.
 - No RESOLVED is sent while the fault lasts, unless the host loses only a part of its mail. One is sent within 40
-  minutes of the evidence: a message after a total fault, 60 after a partial one, or two punctual canaries.
+  minutes of the evidence: a message after a total fault, 60 after a partial one, or two punctual canaries. A host on
+  a blocklist has no evidence before its 80 minutes of giving way are over.
 - Each "Mail now leaves through" is true, and no mail is called lost after all canaries have arrived. The way of the
   next messages is not compared while a partial fault lasts, because it changes from minute to minute.
 

@@ -51,6 +51,7 @@ SLOW_TIMERS_S = {
     "features.feedback.feedback.OUTAGE_REVIEW_S": 600,
     "features.notify.notifier.CHECK_S": 15,
     "features.notify.notifier.ANNOUNCE_S": 35,  # boards are advertised with the router's tick
+    "features.notify.notifier.LISTEN_S": 75,
     "node.findings.CHECK_S": 20,
     "node.outage_monitor.LOOK_S": 30,
     "node.outage_monitor.LOOK_MAX_S": 30,

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from smtp_edge.features.canary.mailbox import MailboxError
+from smtp_edge.features.feedback.blocklists import LISTED_S
 from smtp_edge.simulation import HostReply
 from tests.support.simulation.on_call import CANARY, HOUR, MINUTE, PAUSED, Letter, Site, open_site
 
@@ -65,6 +66,11 @@ def any_mail(site, end):
 
 def run_of_mail(site, end):
     return _find_nth(site.taken["ses"], end, RUN)
+
+
+def delisting(site, end):
+    """A listed host is not tested until it has its mail back."""
+    return max(run_of_mail(site, end), end + LISTED_S)
 
 
 def punctual_canaries(site, end):
@@ -149,8 +155,8 @@ FAULTS = {
     "shard": Fault(
         deliver(lambda site, *_: None if site.dice.random() < 0.2 else 2), punctual_canaries, may_seem_over=True
     ),
-    "listed": Fault(get_listed(1.0), run_of_mail, more="\n[feedback]\n"),
-    "partly-listed": Fault(get_listed(0.3), run_of_mail, lasts_s=(HOUR, 1.5 * HOUR), more="\n[feedback]\n"),
+    "listed": Fault(get_listed(1.0), delisting, more="\n[feedback]\n"),
+    "partly-listed": Fault(get_listed(0.3), delisting, lasts_s=(HOUR, 1.5 * HOUR), more="\n[feedback]\n"),
     # Further ones that concern notices.
     "suppressed": Fault(deliver(lambda _, to, __: None if to == CANARY else 2), punctual_canaries),
     "canaries-refused": Fault(refuse("rcpt", "550 5.1.1 No such user", recipient=CANARY), punctual_canaries),
