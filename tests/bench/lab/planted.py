@@ -80,7 +80,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "stop_lifts_limit": [Patch(Gate.check, "or not self.rules:", "or not self.rules or ticket.holds:")],
     "refused_mail_is_counted": [Patch(Gate._reserve, "if answer is Answer.TAKEN:", "if False:")],
     "bounce_has_no_event": [Patch(writer._classify, "(DeliveryState.FAILED, DeliveryState.EXPIRED)", "()")],
-    "health_hides_problems": [Patch(judge.judge, "*facts.problems,", "")],
+    "health_hides_problems": [Patch(judge.judge, "problem.cause not in SAID_ONCE", "False")],
     # A relay says that it already has a message which it has given up to its heir, or exported.
     "already_have_it": [Patch(insert.put, "known.covers(new.entry)", f"known.covers(new.entry) or {_GIVEN_UP}")],
     # A relay says so of a message that it has handed on, perhaps to the very relay that offers it now.
