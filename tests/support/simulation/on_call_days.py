@@ -331,7 +331,7 @@ def play_calm_hours(hours: int, seed: int) -> Calm:
         for hour in range(hours):
             if hour % 24 < 10:
                 site.send_until((hour + 1) * HOUR, 2 * MINUTE)
-                site.send_until((hour + 1) * HOUR, 25 * MINUTE, "wrong{}@example.net")
+                site.send("wrong{}@example.net")  # many more would rightly be told as `bounce-share`
             if hour % 24 == 8:
                 site.send_until(site.mesh.now + MINUTE, 0.2)
             site.run_until(hour * HOUR + site.dice.uniform(15, 40) * MINUTE)
