@@ -140,11 +140,12 @@ def count_longest(has_failed: Sequence[bool]) -> int:
 
 
 def estimate_share(has_failed: Sequence[bool]) -> float:
-    """Return the share of failures from the first one to the last one of a series of attempts.
+    """Return the share of failures between the first and the last one of a series of attempts.
 
+    These two do not count, because they have chosen the period. With them, few failures would seem frequent.
     The result is 1 unless failures have come back twice, because a single one can be chance.
     """
     from_first = list(dropwhile(lambda failed: not failed, has_failed))
     span = list(dropwhile(lambda failed: not failed, reversed(from_first)))
     returns = sum(later and not earlier for earlier, later in pairwise(span))
-    return sum(span) / len(span) if returns > 1 else 1.0
+    return (sum(span) - 2) / len(span) if returns > 1 else 1.0

@@ -135,7 +135,7 @@ def test_the_successes_of_all_nodes_count_if_they_follow_the_last_failure():
 
 @pytest.mark.parametrize(
     ("attempts", "count"),
-    [("", 1), ("..xxxx..", 1), ("xxx....x", 1), ("x..x..x.", 17), ("x" + ("." * 20 + "x") * 2, 60)],
+    [("", 1), ("..xxxx..", 1), ("xxx....x", 1), ("x..x..x.", 60), ("x.." * 20, 25), ("x" + ("." * 20 + "x") * 2, 60)],
 )
 def test_the_rarer_the_failures_the_more_successes_are_needed(attempts, count):
     assert count_run(estimate_share([letter == "x" for letter in attempts])) == count
