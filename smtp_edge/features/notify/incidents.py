@@ -259,7 +259,7 @@ class Incident(Struct):
     def prolong(self, highest: Grade, now_s: float) -> None:
         """Let the quiet time of the spells up to a grade begin anew."""
         least_s = HOST_QUIET_S if self.last.is_of_host or self.last.is_of_taking else QUIET_S
-        lasted_s = self.shown_at_s - self.since_s
+        lasted_s = 0.0 if self.pause_s else self.shown_at_s - self.since_s
         if self.is_ripe and any(debt.need.may_be_partial(lasted_s) for debt in self.debts.values()):
             least_s = DOUBT_QUIET_S
         quiet_s = min(max(least_s, 2 * self.pause_s), QUIET_MAX_S)
@@ -302,6 +302,11 @@ class Incident(Struct):
             self.told[target] = mark
             if mark.grade:
                 self.last_told = self.get_sighting(mark.grade)
+        # Another node may have seen the trouble for longer. Once it is told, it needs evidence here too.
+        if self.debts and self.told[target].grade and not self.is_ripe:
+            for spell in self.spells.values():
+                spell.left_s = 0.0
+            self.ripe_at_s = self.shown_at_s
 
     def get_sighting(self, grade: Grade) -> Sighting:
         """Return the last finding of a grade, or else the last one of all."""
@@ -430,6 +435,10 @@ class Incidents(Struct):
                 is_trusted = mark.count or incident.last.needs is None
                 if is_trusted and not mark.grade and mark.at_s > incident.shown_at_s:
                     incident.debts.clear()
+            open_marks = (mark for mark in incident.told.values() if mark.grade)
+            has_missed = any(mark.since_s > incident.ripe_at_s + RIPE_S for mark in open_marks)
+            if has_missed and incident.last.is_of_host and not incident.spells:
+                del self.by_key[key]  # only the nodes that know its needs may tell its end
 
     def list_news(self, target: str, target_since_s: float, *, repeats: bool = False) -> Iterator[News]:
         """Yield what a target has not been told. It hears of no past incident from before `target_since_s`.

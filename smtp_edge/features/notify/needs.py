@@ -102,7 +102,7 @@ class Need(Struct, frozen=True, array_like=True):
     def may_be_partial(self, lasted_s: float) -> bool:
         """Return True if so little has failed that one success says little: the host may fail only now and then.
 
-        Probes repeat a refused login, and are not counted. So it matters there for how long the trouble was seen.
+        Probes repeat a refused login, and are not counted. So it matters there how long it has lasted without a pause.
         """
         is_brief_login = self.deed == Deed.LOGIN and lasted_s < BRIEF_S
         return (self.deed == Deed.MAIL or is_brief_login) and self.count == 1 and self.failures < TOTAL_MIN

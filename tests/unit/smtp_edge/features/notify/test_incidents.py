@@ -116,6 +116,20 @@ def test_the_end_that_another_node_has_told_is_believed_unless_it_needed_no_evid
     assert bool(incidents.list_untested()) is not is_believed
 
 
+def test_trouble_that_another_node_has_told_needs_evidence_however_briefly_it_was_seen_here():
+    incidents = Incidents()
+    observe(incidents, [DOWN], 0, shown=())
+    incidents.merge({DOWN.key: {"chat": Mark(START_S, Grade.OUTAGE, START_S - 60, 1)}})
+    assert play([], untested={Deed.SESSION: 1001}, incidents=incidents) == {1300: "OVER"}
+
+
+def test_a_node_that_has_missed_an_incident_does_not_tell_its_end():
+    incidents = Incidents()
+    play([(DOWN, 0, 101)], duration_s=600, incidents=incidents)
+    incidents.merge({DOWN.key: {"chat": Mark(START_S + 2060, Grade.OUTAGE, START_S + 2000, 1)}})
+    assert list(incidents.list_news("chat", START_S)) == []
+
+
 def test_an_incident_that_0_9_0_has_saved_is_not_told_again_and_needs_evidence():
     last = {"cause": "canary-late", "subject": "ses", "grade": 1, "text": "", "node": "a", "routes": []}
     incident = {"last": last, "since_s": START_S - 99, "seen_at_s": START_S - 9, "present": 1, "ripe_at_s": 1}
