@@ -80,7 +80,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "stop_lifts_limit": [Patch(Gate.check, "or not self.rules:", "or not self.rules or ticket.holds:")],
     "refused_mail_is_counted": [Patch(Gate._reserve, "if answer is Answer.TAKEN:", "if False:")],
     "bounce_has_no_event": [Patch(writer._classify, "(DeliveryState.FAILED, DeliveryState.EXPIRED)", "()")],
-    "health_hides_problems": [Patch(judge.judge, "*facts.problems,", "")],
+    "health_hides_problems": [Patch(judge.judge, "problem.cause not in SAID_ONCE", "False")],
     # A relay says that it already has a message which it has given up to its heir, or exported.
     "already_have_it": [Patch(insert.put, "known.covers(new.entry)", f"known.covers(new.entry) or {_GIVEN_UP}")],
     # A relay says so of a message that it has handed on, perhaps to the very relay that offers it now.
@@ -210,7 +210,7 @@ FAILING_TESTS = {
 JUDGE_BUGS: dict[str, Sequence[Patch]] = {
     "dead_node_unnamed": [Patch(judge._judge_members, "member.state in AWAY", "False")],
     "deferrals_unnamed": [Patch(Deferrals.add, "|= is_sure", "&= is_sure")],
-    "held_mail_unnamed": [Patch(stuck_mail._report, "hold.holder in ON_PURPOSE", "False")],
+    "held_mail_unnamed": [Patch(stuck_mail._report, "hold.holder in holders", "False")],
     "stop_is_a_warning": [Patch(judge._stop, "level=CRITICAL", "level=WARNING")],
     "other_relays_overlooked": [Patch(judge._has_way, "route.is_relayed or ", "")],
     "left_node_is_missed": [Patch(judge._describe_member, "is MemberState.UNREACHABLE", "in AWAY")],
