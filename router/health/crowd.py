@@ -25,6 +25,8 @@ from router.refusals.table import DOUBT_S, MANY
 
 TOGETHER_S = 60.0
 """Refusals from this long before the first one of a message count as having come with it."""
+PENDING_S = 10.0
+"""A refusal from this long before that of a message is company for it. An earlier one has had its retry by then."""
 PAUSE_FIRST_S = 10.0
 """The first pause between two paced repeats. Each further pause is twice as long."""
 PAUSE_MAX_S = 120.0
@@ -123,16 +125,16 @@ class Crowd:
 
     def includes(self, first_at: float) -> bool:
         """Return True if the refusal of a message at some time was one of many."""
-        return self._has_firsts(MANY, first_at) or self._refuted_at >= first_at - DOUBT_S
+        return self._has_firsts(MANY, first_at - TOGETHER_S) or self._refuted_at >= first_at - DOUBT_S
 
     def is_alone(self, first_at: float) -> bool:
         """Return True if no other refusal has come with that of a message at some time."""
-        return not self._has_firsts(2, first_at)
+        return not self._has_firsts(2, first_at - PENDING_S)
 
-    def _has_firsts(self, count: int, first_at: float) -> bool:
-        """Return True if so many first refusals have come since about `first_at`, or since the last acceptance."""
+    def _has_firsts(self, count: int, since: float) -> bool:
+        """Return True if so many first refusals have come since some time, or since the last acceptance."""
         oldest_at = self._firsts[-count]
-        return oldest_at >= first_at - TOGETHER_S or oldest_at > self._accepted_at
+        return oldest_at >= since or oldest_at > self._accepted_at
 
     def has_closed_again(self, first_at: float) -> bool:
         """Return True if the exit has taken refused mail since some time, and no other mail since its next refusal."""

@@ -6,7 +6,6 @@ So each node advertises its `RefusalCounts`, and takes each rise in those of ano
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 
@@ -15,8 +14,6 @@ from router.decision import Hop
 from router.health.crowd import Crowd
 from router.health.witnesses import Witness
 
-ADVERTISE_S = 2.0
-"""The shortest time between two changes of the advertised counts. It is well below the pause before a first retry."""
 NO_COUNTS = RefusalCounts()
 
 
@@ -27,7 +24,6 @@ class Crowds:
         self._by_hop: dict[Hop, Crowd] = {}
         self._advertised: dict[str, RefusalCounts] = {}
         """This node's counts, by hop id."""
-        self._advertised_at = -math.inf
         self._reported: dict[tuple[str, str], RefusalCounts] = {}
         """The other nodes' counts, by node id and hop id."""
 
@@ -48,14 +44,11 @@ class Crowds:
 
     def on_timer(self, now: float) -> bool:
         """Return True if the links must be advertised again, because their counts have changed."""
-        if now - self._advertised_at < ADVERTISE_S:
-            return False
         counts = {hop.id: crowd.read_counts(now) for hop, crowd in self._by_hop.items()}
         counts = {hop_id: own for hop_id, own in counts.items() if own != NO_COUNTS}
         if counts == self._advertised:
             return False
         self._advertised = counts
-        self._advertised_at = now
         return True
 
     def advertise(self, links: tuple[LinkState, ...]) -> tuple[LinkState, ...]:

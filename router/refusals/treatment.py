@@ -23,6 +23,8 @@ from router.refusals.table import MANY, OtherMail, Treatment, decide, decide_at_
 
 RETRY_S = 5.0
 """An objection that is repeated after this time has had its retry. An idle exit may never give more proof."""
+CLOSE_COUNT = 2 * MANY
+"""`MANY` refusals among so many successive recipients may be a cap. With more, the typos of a mailing bounce late."""
 ENDS_HERE = (Treatment.BOUNCE, Treatment.STAY)
 """The treatments after which no other exit gets the message."""
 
@@ -148,13 +150,13 @@ def _weigh_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
     """Let the accepted recipients of the attempt, if it has any, take the place of other mail.
 
     They prove that a refusal in unknown words is about its recipient. But if the host refuses the last recipient, a cap
-    may have filled up, and if it refuses many, a rolling cap may have opened between them.
+    may have filled up, and if it refuses many close together, a rolling cap may have opened between them.
     """
     if message.kind is not OutcomeKind.ACCEPTED:
         return message
     refusals = {}
     for reading, other_mail in message.refusals.items():
-        is_one_of_many = other_mail.is_one_of_many or message.readings.count(reading) >= MANY
+        is_one_of_many = other_mail.is_one_of_many or _are_close_together(message.readings, reading)
         may_be_capped = is_one_of_many or reading in message.readings[-1:]
         is_of_recipient = reading.about is About.UNKNOWN and reading.stage is Stage.RCPT
         refusals[reading] = OtherMail(proven=is_of_recipient and not may_be_capped, others_pass=True)
@@ -278,6 +280,12 @@ def _list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], a
 
 def _list_ending(treatments: Treatments) -> list[Reading]:
     return [reading for reading, treatment in treatments.items() if treatment in ENDS_HERE]
+
+
+def _are_close_together(readings: Sequence[Reading | None], reading: Reading) -> bool:
+    """Return True if `MANY` of some `CLOSE_COUNT` successive recipients have got a reply."""
+    places = [place for place, other in enumerate(readings) if other == reading]
+    return any(last - first < CLOSE_COUNT for first, last in zip(places, places[MANY - 1 :], strict=False))
 
 
 def _speaks_only_for_host(reading: Reading) -> bool:

@@ -28,14 +28,14 @@ VAGUE_STATUSES = ("1.0", "2.0")
 """The status codes for "other" trouble with an address or a mailbox, which may as well be the sender's."""
 _OPTED_OUT = Phrase("suppress~|unsubscribed")
 _OTHER_CAUSES = (
-    Phrase("try|retry|resend|send * later"),
+    Phrase("try|send * later"),
     Phrase("try again in|after"),
-    Phrase("retry in|after"),
-    Phrase("temporar~"),
+    Phrase("retry|resend|tomorrow|come-back"),
+    Phrase("temporar~|outage|maintenance|overload~"),
     Phrase("plus-tard|später|spaeter"),
     Phrase("policy|policies"),
 )
-"""The phrases that ask for a later try, or blame a rule of the host."""
+"""The phrases that ask for a later try, or blame the host or one of its rules."""
 _ADDRESSEE = Phrase("address|recipient~|user|mailbox|inbox|account|domain|exist")
 
 

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.linkstate import RefusalCounts
+from gossip.linkstate import RefusalCounts, Urgency
+from gossip.protocol.advertised import urgency_of
 from gossip.wire.payloads import check_link
 from router.health.streaks import Refusal
 from router.health.suspensions import Addressing, Suspensions
@@ -84,6 +85,19 @@ def test_a_refusal_that_is_taken_back_at_one_node_is_doubted_at_another_for_an_h
     a.note_refuted(MAIN, "letters", build_refusal(1, 0), 10)
     tell(a, b, 11)
     assert (doubts_code(b, 3600), doubts_code(b, 3700)) == (True, False)
+
+
+def test_a_new_refusal_skips_the_pause_between_advertisements():
+    assert urgency_of([link(MAIN)], [replace(link(MAIN), refusal_counts=RefusalCounts(1))]) is Urgency.DEGRADE
+
+
+@pytest.mark.parametrize(("earlier_s", "is_alone"), [(5, False), (20, True)])
+def test_a_typo_has_company_only_while_another_refusal_awaits_its_retry(earlier_s, is_alone):
+    node = Suspensions()
+    refuse(node, 1, 100 - earlier_s)
+    accept_code(node, 99)
+    refuse(node, 1, 100)
+    assert node.weigh(MAIN, "letters", build_refusal(0, 100), 110).is_alone is is_alone
 
 
 def test_a_node_that_starts_later_learns_only_of_the_last_hour():

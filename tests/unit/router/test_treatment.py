@@ -197,6 +197,7 @@ PROMISES = {
     "before an accepted recipient": (partly("+--+"), ALONE, "BOUNCE"),
     "before an accepted recipient, one of many": (partly("-+", ONE_OF_MANY), ALONE, "STAY"),
     "many between accepted recipients": (partly("+-+-+-+"), ALONE, "STAY"),
+    "many far apart": (partly("-++-++-++-+"), ALONE, "BOUNCE"),
     "the last recipient": (partly("+-"), ALONE, "STAY"),
     "deferred once": (refused(with_4yz(UNKNOWN)), BACKUP, "WAIT"),
     "deferred twice": (refused(with_4yz(UNKNOWN), is_repeated=True), BACKUP, "ELSEWHERE"),

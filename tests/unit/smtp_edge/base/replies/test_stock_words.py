@@ -24,6 +24,9 @@ def read(line, stage=Stage.RCPT, **context):
         (f"550 {STOCK}. Sending has failed. Try again later", "unknown"),
         (f"550 {STOCK}. Please retry in 5 minutes", "unknown"),
         (f"550 {STOCK}. Rejected due to policy restrictions", "unknown"),
+        (f"550 {STOCK}, please retry", "unknown"),
+        (f"550 {STOCK} due to maintenance", "unknown"),
+        ("550 Too many recipients today", "account"),
         ("550 5.2.1 Mailbox temporarily unavailable", "unknown"),
         ("550 5.1.0 Policy violation", "unknown"),
         ("550 5.2.0 Refused", "unknown"),
@@ -40,6 +43,20 @@ def read(line, stage=Stage.RCPT, **context):
 )
 def test_a_smart_host_denies_an_address_only_if_it_names_no_other_cause(line, about):
     assert read(line).about == about
+
+
+@pytest.mark.parametrize(
+    ("line", "about"),
+    [
+        ("554 Spam filter unavailable, try again later", "host"),
+        ("554 5.7.1 Virus scanner failed", "host"),
+        ("552 5.3.4 Insufficient system storage", "host"),
+        ("554 Refused by our spam filter", "content"),
+        ("554 The virus scanner has found a worm", "content"),
+    ],
+)
+def test_a_broken_filter_gives_no_verdict(line, about):
+    assert read(line, Stage.DOT).about == about
 
 
 @pytest.mark.parametrize("context", [{"from_destination": True}, {"stranger": True}])
