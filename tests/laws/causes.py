@@ -17,7 +17,7 @@ from tests.laws import rates
 from tests.laws.attempts import Attempt
 from tests.laws.excuses import TURN_S, Late
 from tests.laws.playing import Run, find_connections_max
-from tests.laws.setups import Habit, Message, Provider
+from tests.laws.setups import Habit, Message, Provider, Trouble
 
 NOTICED_S = 8
 """A node notices a silence after about six seconds, and looks at its waiting mail once a second."""
@@ -98,13 +98,51 @@ def is_mostly_refused(run: Run, unused: rates.UnusedRate) -> bool:
     return unused.share >= REFUSED_SHARE_MIN and 2 * sum(it.stream in failed for it in backlog) > len(backlog)
 
 
+def has_used_up_transfers(run: Run, unused: rates.UnusedRate) -> bool:
+    """Return True if a rate is used until the backlog has only mail that was sent back to wait for a hanging host.
+
+    A node with an exit of its own passes such mail on no more.
+    """
+    if not any(fault.trouble is Trouble.HANGS for fault in run.setup.faults):
+        return False
+    senders = {(it.name, it.node) for it in run.attempts if not it.provider and it.outcome is OutcomeKind.ACCEPTED}
+    left = {name for name, node in senders if node in unused.provider.nodes}
+    returned = {name for name, node in senders if name in left and node not in unused.provider.nodes}
+
+    def has_other_mail(at: int) -> bool:
+        return any(run.names[message] not in returned for message in rates.list_waiting(run, unused.provider, at))
+
+    until = next((at for at in range(unused.since, unused.until) if not has_other_mail(at)), unused.until)
+    uses = [
+        rates.measure_use(run, unused.provider, rate, unused.since, until + 1)
+        for rate in rates.list_set_rates(unused.provider)
+    ]
+    return until < unused.until and max(uses, default=0) >= rates.SET_SHARE_MIN
+
+
+def measure_closed_lag_s(run: Run, providers: list[Provider], since: float, until: float, missing: int) -> float:
+    """Return how much of a backlog's lag is the wait for a hidden minute, beyond the time for its `missing` turns."""
+    minutes = [rate for provider in providers for rate in rates.list_hidden_rates(provider)]
+    if not minutes:
+        return 0.0
+    seconds = range(math.ceil(since), math.ceil(until))
+    closed_s = sum(all(rates.is_closed(run, provider, at) for provider in providers) for at in seconds)
+    return max(0.0, closed_s - missing * max(rate.period_s / rate.count for rate in minutes))
+
+
 CAUSES: dict[str, Callable[[Late], bool]] = {
     "a host leaves a burst for one domain unanswered": waits_behind_unanswered_domain,
     "one host refuses a burst, and the next has a low rate": waits_behind_refused_burst,
     "a probe stays in a dead session": waits_for_dead_probe,
 }
 """The causes of late messages. The first one that applies to a message is counted."""
-MOSTLY_REFUSED = "much of a backlog is refused or unanswered"
+OF_UNUSED_RATES: dict[str, Callable[[Run, rates.UnusedRate], bool]] = {
+    "much of a backlog is refused or unanswered": is_mostly_refused,
+    "a message has used up its transfers, and waits for a host that hangs": has_used_up_transfers,
+}
+"""The causes for which a backlog uses too little of a rate."""
+NEXT_MINUTE = "the end of a backlog waits for the next hidden minute"
+"""The cause for which a backlog lags."""
 
 
 def find_cause(late: Late) -> Known | None:

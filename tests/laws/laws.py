@@ -87,6 +87,8 @@ class Comparison(NamedTuple):
     unexcused: list[Late]
     lag_s: float
     """How much longer the backlogs at used-up rates have needed for as many turns."""
+    closed_lag_s: float = 0.0
+    """The part of that time in which their hosts had had all mail of a hidden minute."""
 
 
 def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) -> Verdict:
@@ -160,7 +162,7 @@ def compare(law: Law, base: Run, other: Run, judged: set[Message], since: float 
             unexcused.append(late)
         if excuse == IN_BACKLOG:
             backlog.append(late)
-    return Comparison(excused, unexcused, _measure_lag_s(base, other, backlog, since))
+    return Comparison(excused, unexcused, *_measure_lag_s(base, other, backlog, since))
 
 
 def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
@@ -201,12 +203,15 @@ def conclude(law: Law, pair: Pair, found: Comparison, judged: int, runs: Sequenc
         explained = {late.name: cause for late in found.unexcused if (cause := causes.find_cause(late))}
         known += explained.values()
         found = found._replace(unexcused=[late for late in found.unexcused if late.name not in explained])
+    if found.lag_s - found.closed_lag_s <= law.slack_s + TURN_S < found.lag_s:
+        known.append(causes.Known(causes.NEXT_MINUTE, found.lag_s))
+        found = found._replace(lag_s=found.lag_s - found.closed_lag_s)
     faults = _list_faults(law, found, judged)
     for run in runs:
         faults += list_good_bounces(run)
         for unused in rates.list_unused_rates(run):
-            if causes.is_mostly_refused(run, unused):
-                known.append(causes.Known(causes.MOSTLY_REFUSED))
+            if cause := next((text for text, applies in causes.OF_UNUSED_RATES.items() if applies(run, unused)), None):
+                known.append(causes.Known(cause))
             else:
                 faults.append(str(unused))
     return Verdict(judged, found.excused, _describe_breach(faults, pair, found.unexcused), known)
@@ -217,20 +222,24 @@ def _watch(run: Run) -> None:
     watch_attempts(run.mesh, run.attempts)
 
 
-def _measure_lag_s(base: Run, other: Run, backlog: Sequence[Late], since: float) -> float:
+def _measure_lag_s(base: Run, other: Run, backlog: Sequence[Late], since: float) -> tuple[float, float]:
     """Return how much later the providers of a backlog have given as many turns as they delivered in the base.
 
-    Both are counted from the time `since`, so that the turns which a past fault has cost are not.
+    Both are counted from the time `since`, so that the turns which a past fault has cost are not. The second value
+    is `Comparison.closed_lag_s`.
     """
     names = {provider.name for late in backlog for provider in late.providers}
     delivered = [at for name in names for at in base.mesh.ledger.by_host.get(name, ()) if at >= since]
     if not delivered:
-        return 0.0
+        return 0.0, 0.0
     turns = sorted(at for name in names for at, _ in other.turns.get(name, ()) if at >= since)
     reached_at = turns[len(delivered) - 1] if len(turns) >= len(delivered) else other.mesh.now
     # A base that has left mail behind has needed its whole time, even if its last turns came in a burst.
     is_finished = all(base.has_ended(message) for message in base.names if message.stream == backlog[0].message.stream)
-    return reached_at - (max(delivered) if is_finished else base.mesh.now)
+    ended_at = max(delivered) if is_finished else base.mesh.now
+    awaited = rates.list_awaited(other.setup, backlog[0].message.stream, ended_at)
+    missing = len(delivered) - sum(at <= ended_at for at in turns)
+    return reached_at - ended_at, causes.measure_closed_lag_s(other, awaited, ended_at, reached_at, max(0, missing))
 
 
 def _subtract_chance(found: Comparison, chance: Comparison) -> Comparison:
@@ -239,7 +248,7 @@ def _subtract_chance(found: Comparison, chance: Comparison) -> Comparison:
     chance_s = max((late.excess_s for late in arrived), default=0.0)
     unexcused = [late for late in found.unexcused if late.run.delay_s(late.message) > late.allowed_s + chance_s]
     excused = found.excused + Counter({BY_CHANCE: len(found.unexcused) - len(unexcused)})
-    return Comparison(excused, unexcused, found.lag_s - abs(chance.lag_s))
+    return Comparison(excused, unexcused, found.lag_s - abs(chance.lag_s), found.closed_lag_s)
 
 
 def _list_faults(law: Law, found: Comparison, judged: int) -> list[str]:

@@ -39,8 +39,8 @@ class UnusedRate(NamedTuple):
 
     provider: Provider
     share: float
-    since: float
-    until: float
+    since: int
+    until: int
 
     def __str__(self) -> str:
         span = f"from {self.since} to {self.until} s"

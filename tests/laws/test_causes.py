@@ -182,3 +182,33 @@ def test_a_wait_for_a_dead_probe_is_counted_apart():
 )
 def test_a_wait_that_no_dead_probe_explains_breaks_the_law(changes):
     assert_broken(judge_letter(write_dead_probe(**changes), "provider"))
+
+
+def judge_returned(*, hangs=True, returns=True, gap_s=3):
+    """Return the verdict on a backlog whose second half leaves the node with the low rate, and never arrives."""
+    faults = (DEAD_SESSIONS,) * hangs
+    setup = Setup("ab", (replace(MAIN, nodes="b"), replace(LOW, nodes="a")), (NEWS,), faults)
+    senders = "ba" if returns else "b"
+    attempts = [(it, Attempt("", node, "", 11, 12, OutcomeKind.ACCEPTED)) for it in BURST[5:] for node in senders]
+    arrivals = dict.fromkeys(BURST[:5], 100) | dict.fromkeys(BURST[5:], math.inf)
+    run = write_run(setup, arrivals, attempts, {"low": [(at, 1) for at in range(10, 100, gap_s)]})
+    return conclude(LAWS["fault"], Pair(setup, setup), Comparison({}, [], 0), 0, [run])
+
+
+def test_only_mail_that_was_sent_back_to_a_hanging_host_may_leave_a_rate_unused():
+    assert_known(judge_returned(), "transfers")
+    assert_broken(judge_returned(hangs=False))
+    assert_broken(judge_returned(returns=False))
+    assert_broken(judge_returned(gap_s=6))
+
+
+@pytest.mark.parametrize(("late_count", "holds"), [(1, True), (20, False)])
+def test_only_a_few_messages_of_a_backlog_may_slip_into_the_next_hidden_minute(late_count, holds):
+    stream = Stream("shop", 3, 0, 20)
+    setup = Setup("a", (replace(MAIN, habits=(Habit.RATE_BY_MINUTE,)),), (stream,))
+    messages = [Message(0, stream, number) for number in range(30 + late_count)]
+    base = write_run(setup, dict.fromkeys(messages, 10))
+    arrivals = dict.fromkeys(messages[:30], 9) | dict.fromkeys(messages[30:], 69)
+    other = write_run(setup, arrivals, turns={"main": [(at, 1) for at in arrivals.values()]})
+    verdict = conclude(LAWS["mail"], Pair(setup, setup), compare(LAWS["mail"], base, other, set(messages)), 50, ())
+    assert (not verdict.breach, bool(verdict.known)) == (holds, holds)

@@ -23,7 +23,7 @@ from concurrent.futures import ProcessPoolExecutor
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import spread, table
 from tests.bench.lab.runs import hush
-from tests.laws.causes import CAUSES, MOSTLY_REFUSED
+from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES
 from tests.laws.excuses import EXCUSES
 from tests.laws.hard_days import BAD_REPLIES, EXCEPTIONS
 from tests.laws.laws import BOUNCES, BY_CHANCE, CHECKS, Verdict, check
@@ -55,7 +55,7 @@ def count_causes(verdicts: dict[str, dict[int, Verdict]]) -> list[list[str]]:
         for item in verdict.known
     ]
     rows = [["known cause", "pairs", "messages or backlogs", "longest delay", "seeds"]]
-    for cause in (*CAUSES, MOSTLY_REFUSED):
+    for cause in (*CAUSES, *OF_UNUSED_RATES, NEXT_MINUTE):
         pairs = dict.fromkeys(pair for pair, item in known if item.cause == cause)
         delays_s = [item.delay_s for _, item in known if item.cause == cause]
         longest = f"{max(delays_s):.1f} s" if any(delays_s) else "-"
