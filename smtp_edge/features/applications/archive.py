@@ -91,7 +91,7 @@ class Archive(Sink):
         """Start the writing threads if a folder is configured. Raises OSError if the folder does not exist."""
         if self._folder is not None:
             if not await asyncio.to_thread(self._folder.is_dir):
-                raise NotADirectoryError(f"{self._folder} is not a folder")
+                raise NotADirectoryError(f"{self._folder} is not a folder; create it, and give it to the node's user")
             self._lanes = tuple(ThreadPoolExecutor(1, "archive") for _ in range(LANES))
 
     async def stop(self) -> None:

@@ -57,6 +57,7 @@ def move_node(folder: Path, address: str, networks: Sequence[str], owner: Owner)
         plan = _build_plan(old, address)
         if old.is_disabled:
             _check_copy(old, plan)
+            _check_same_options(plan, address, networks)
         else:
             _take_over(old, plan, networks, owner)
     except OSError as error:
@@ -100,6 +101,20 @@ def _check_copy(old: OldNode, plan: NodePlan) -> None:
     if not (has_configuration and copy.exists() and copy.read_bytes() == old.read(key)):
         fix = f"If that service is gone, rename {MOVED_FILE} to node.toml; the mail in the old queue is then sent again"
         raise ProvisionError(f"the node in {old.folder} has been moved before; {UNCHANGED}. {fix}")
+
+
+def _check_same_options(plan: NodePlan, address: str, networks: Sequence[str]) -> None:
+    """Raise ProvisionError if a move is repeated with an address or a network that its finished copy lacks."""
+    if not (address or networks):
+        return
+    config = next(path for path in (plan.folder / "node.toml", plan.folder / MOVED_FILE) if path.exists())
+    settings = load_configuration(config, files=False)[0]
+    listeners = settings.sources.merge().get("listener", [])
+    allowed = {network for listener in listeners for network in listener.get("allow_networks", [])}
+    has_address = address in ("", Endpoint.parse(settings.gossip.listen).host)
+    if not (has_address and allowed.issuperset(networks)):
+        fix = f"Repeat the command without --address and --allow, and edit the files in {plan.folder}"
+        raise ProvisionError(f"the node has been moved before, with other options; {UNCHANGED}. {fix}")
 
 
 def _build_plan(old: OldNode, address: str) -> NodePlan:

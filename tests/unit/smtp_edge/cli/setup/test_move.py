@@ -341,6 +341,15 @@ def test_a_move_that_is_killed_at_any_step_can_be_repeated(
         assert not (relay / "node.toml").exists()
 
 
+def test_a_finished_move_is_not_repeated_with_other_options(etc: Path, relay: Path) -> None:
+    def move(network: str) -> Result:
+        return new_nodes.run("init", "--system", "--move", relay, "--address", "127.0.0.2", "--allow", network)
+
+    assert [move("127.0.8.0/24").exit_code for _ in range(2)] == [0, 0]
+    result = move("127.0.9.0/24")
+    assert (result.exit_code, "with other options" in result.stderr) == (1, True)
+
+
 def list_path_keys(kind: type[Section], place: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
     for field in list_keys(kind).values():
         for part in (field.type, *typing.get_args(field.type)):
