@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gossip.linkstate import RefusalCounts, Urgency
+from gossip.linkstate import ClassRefusal, RefusalCounts, Urgency
 from gossip.protocol.advertised import urgency_of
 from gossip.wire.payloads import check_link
 from router.health.streaks import Refusal
@@ -89,6 +89,11 @@ def test_a_refusal_that_is_taken_back_at_one_node_is_doubted_at_another_for_an_h
 
 def test_a_new_refusal_skips_the_pause_between_advertisements():
     assert urgency_of([link(MAIN)], [replace(link(MAIN), refusal_counts=RefusalCounts(1))]) is Urgency.DEGRADE
+
+
+def test_a_suspension_does_not_wait_behind_the_counts_of_its_refusals():
+    suspended = replace(link(MAIN), refusals=(ClassRefusal("letters", "account", "550 no"),))
+    assert urgency_of([link(MAIN)], [suspended]) is Urgency.WITHDRAW
 
 
 @pytest.mark.parametrize(("earlier_s", "is_alone"), [(5, False), (20, True)])
