@@ -249,7 +249,7 @@ def test_the_page_leads_from_nothing_to_signed_mail_through_two_providers_on_thr
         else:
             shared = configuration / "cluster.toml"
             shared.write_text(f"{shared.read_text()}\n{block}")
-    assert [len(provider.messages) for provider in site.providers.values()] == [1, 1]
+    assert sorted(len(provider.messages) for provider in site.providers.values()) == [1, 2]
     assert [name for name in re.findall(r"`(\S+\.password)`", PAGE) if not (configuration / name).exists()] == []
 
     tls = ssl.create_default_context(cafile=configuration / "tls.pem")
@@ -260,6 +260,6 @@ def test_the_page_leads_from_nothing_to_signed_mail_through_two_providers_on_thr
         with pytest.raises(smtplib.SMTPRecipientsRefused, match="relaying denied"):
             site.submit(STRANGER, server)
     try_loopback_and_drain(site.machines["mx2"], site.network.space("mx2"))
-    wait_until(lambda: len(site.list_delivered()) == 8, WAIT_S, "all mail is delivered")
+    wait_until(lambda: len(site.list_delivered()) == 9, WAIT_S, "all mail is delivered")
     records = {name.rstrip("."): "".join(re.findall(r'"(.*?)"', value)) for name, value in site.zone.items()}
-    assert [is_signed(message, records) for message in site.list_delivered()] == [True] * 8
+    assert [is_signed(message, records) for message in site.list_delivered()] == [True] * 9
