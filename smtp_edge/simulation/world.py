@@ -28,7 +28,7 @@ from smtp_edge.simulation.machine.calls import Machine
 from smtp_edge.simulation.machine.disk import DiskFault
 from smtp_edge.simulation.machine.gossip import MachineGossip
 from smtp_edge.simulation.machine.store import SimulatedCopiedStore, SimulatedStore
-from smtp_edge.simulation.recording import Origin, Recorder
+from smtp_edge.simulation.recording import Recorder
 from smtp_edge.simulation.smtp.client import AttemptWatcher, ModelledClient
 from smtp_edge.simulation.topology import Topology
 from smtp_edge.sinks.api import Sink
@@ -103,12 +103,10 @@ def build_world(machine: Machine, environment: Environment, rng: random.Random, 
         table: RouteTable, settings: RouterSettings, rng: random.Random, **arguments: Any
     ) -> RoutingEngine:
         settings = environment.router or settings
+        engine = RoutingEngine(table=table, settings=settings, rng=random.Random(rng.getrandbits(64)), **arguments)
         if environment.records:
-            recordings.append(
-                Recorder(Origin(rules=table.rules, settings=settings, seed=rng.getrandbits(64), **arguments))
-            )
-            return recordings[-1].engine
-        return RoutingEngine(table=table, settings=settings, rng=random.Random(rng.getrandbits(64)), **arguments)
+            recordings.append(Recorder(engine))
+        return engine
 
     def build_router(engine: RoutingEngine, now: Callable[[], float]) -> Sink:
         if strategy is None:

@@ -98,7 +98,7 @@ class Mailer:
         wanted = self._get_table().classify(to.rpartition("@")[2].lower(), size_bytes, Submission(self._sender), to)
         if wanted is None:
             return None
-        engine.ensure_class(wanted.class_id)
+        engine.views.ensure_class(wanted.class_id)
         view = engine.view(wanted.class_id, now)
         links = [*view.exits, *self._list_set_aside(view.destination)]
         states = {link.hop: engine.conditions.judge(link, now, wanted.class_id).state for link in links}

@@ -237,7 +237,7 @@ class World:
         started = True
         while queue and started:
             started = False
-            engine.set_backlog(CLASS, len(queue) + self.inflight[n])
+            engine.backlogs.set_own(CLASS, len(queue) + self.inflight[n])
             asked = set()
             for mail in list(itertools.islice(queue, 8)):
                 avoid = tuple(hop for hop, until in mail.avoid.items() if until > self.now)
@@ -300,7 +300,7 @@ def refuse(
     """Let a smart host refuse two messages with a reply that says why, so that it is suspended."""
     for number in range(2):
         refusal = Refusal(f"m{number}", "ann@example.org", Reading(about, Stage.MAIL, permanent=True), "550 no", now)
-        engine.note_refused(host(name), class_id, refusal, now)
+        engine.refusals.note_refused(host(name), class_id, refusal, now)
 
 
 def list_rows(engine: RoutingEngine, now: float) -> list[RouteRow]:

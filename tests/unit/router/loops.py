@@ -73,7 +73,7 @@ class DivergentMesh:
         loads = [Load(full=tuple(hop for hop in hops if rng.random() < 0.3)) for _ in known]
         pictured = [replace(node, load=load) for node, load in zip(records, loads, strict=True)]
         engine.apply(Snapshot(str(rng.random()), tuple(pictured)), self.now)
-        engine.set_backlog(CLASS, rng.choice((1, 5, 50, 500)))
+        engine.backlogs.set_own(CLASS, rng.choice((1, 5, 50, 500)))
         for other in range(self.count):
             if other != relay:
                 engine.peer_session(NodeId(node_id(other + 1)), rng.random() < 0.8, self.now)

@@ -97,16 +97,16 @@ def test_a_relay_with_a_backlog_gets_mail_only_from_one_that_is_far_slower(
     traffic = engine.backlogs.track_traffic(CLASS)
     traffic.delivered = Rate(delivered_mps, updated_at=5)
     traffic.forwarded = Rate(forwarded_mps, updated_at=5)
-    engine.set_backlog(CLASS, count=900)
+    engine.backlogs.set_own(CLASS, count=900)
     assert (peer(2) in send_all(engine, now=5)) is is_used
 
 
 def test_a_few_messages_wait_for_a_quick_exit_instead_of_making_a_transfer() -> None:
     engine = build_sender(hosts=("a",))
     deliver(engine, "a", latency_s=0.01, until=2)
-    engine.set_backlog(CLASS, count=5)
+    engine.backlogs.set_own(CLASS, count=5)
     assert set(send_all(engine, now=2)) == {host("a")}
-    engine.set_backlog(CLASS, count=500)
+    engine.backlogs.set_own(CLASS, count=500)
     assert set(send_all(engine, now=2)) == {peer(2)}
 
 
@@ -116,16 +116,16 @@ def test_a_relay_takes_what_it_passes_on_in_a_second_from_each_neighbour() -> No
     assert engine.grant_credit(FROM_2, waiting=0, now=10).count == pytest.approx(21, abs=1)
     none = engine.grant_credit(FROM_2, waiting=30, now=10)
     assert (none.count, none.pause_s) == (0, pytest.approx(0.5, abs=0.1))
-    engine.set_backlog(CLASS, count=5000)
+    engine.backlogs.set_own(CLASS, count=5000)
     assert engine.grant_credit(RouteQuery(CLASS, trace=(node_id(3),)), waiting=0, now=10).count == 1
 
 
 def test_a_neighbour_that_has_sent_little_pauses_only_until_the_exit_is_through_with_its_mail() -> None:
     engine = with_peers(record(2))
     deliver(engine, "a", latency_s=0.25, until=10)
-    engine.set_backlog(CLASS, count=3)
+    engine.backlogs.set_own(CLASS, count=3)
     assert engine.grant_credit(FROM_2, waiting=3, now=30).pause_s == pytest.approx(0.6, abs=0.05)
-    engine.set_backlog(CLASS, count=900)
+    engine.backlogs.set_own(CLASS, count=900)
     assert engine.grant_credit(FROM_2, waiting=3, now=30).pause_s == 5
 
 
@@ -142,7 +142,7 @@ def test_a_slow_exit_gets_what_it_can_finish_while_the_cluster_has_mail(backlog:
 def test_a_host_that_always_takes_long_is_not_left_with_one_connection() -> None:
     engine = build_sender(hosts=("a",))
     deliver(engine, "a", latency_s=8.0, until=80)
-    engine.set_backlog(CLASS, count=5000)
+    engine.backlogs.set_own(CLASS, count=5000)
     assert send_all(engine, now=80).count(host("a")) > 1
 
 
@@ -152,7 +152,7 @@ def test_an_exit_gets_what_it_finishes_in_a_second_or_in_two_replies(latency_s: 
     engine = build_sender(hosts=("a",))
     deliver(engine, "a", latency_s, until=20)
     engine._adjacency.get(host("a")).window.size = 50
-    engine.set_backlog(CLASS, count=900)
+    engine.backlogs.set_own(CLASS, count=900)
     assert send_all(engine, now=20).count(host("a")) == most
 
 
@@ -163,7 +163,7 @@ def test_the_backlog_of_other_relays_counts_only_if_mail_may_go_to_them(transit:
     wanted = engine.views.get_class(CLASS)
     engine.views.classes[CLASS] = replace(wanted, policy=replace(wanted.policy, transit=transit))
     engine.views.forget()
-    engine.set_backlog(CLASS, count=30)
+    engine.backlogs.set_own(CLASS, count=30)
     decision = engine.decide(MAIL, now=0)
     assert (decision.cluster_backlog, decision.cluster_mps) == (backlog, 20 * transit)
 
@@ -171,6 +171,6 @@ def test_the_backlog_of_other_relays_counts_only_if_mail_may_go_to_them(transit:
 def test_only_mail_that_would_not_leave_within_a_second_asks_for_a_part_of_a_limit() -> None:
     engine = build_sender(hosts=("a",))
     deliver(engine, "a", latency_s=0.125, until=20)
-    engine.set_backlog(CLASS, count=3)
+    engine.backlogs.set_own(CLASS, count=3)
     assert engine.backlogs.count_excess(CLASS, now=20) <= 0
     assert engine.backlogs.count_excess(CLASS, now=60) == 3

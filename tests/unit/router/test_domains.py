@@ -72,7 +72,7 @@ def test_a_domain_is_remembered_while_it_has_mail_an_attempt_or_a_pin() -> None:
     engine = build_direct()
     deferred, queued, sending, pinned, _ = (attempt(engine, f"{name}.example", now=0) for name in "abcde")
     engine.domains.list_waiting = lambda: {deferred.id}
-    engine.set_backlog(queued.id, count=1)
+    engine.backlogs.set_own(queued.id, count=1)
     engine.begin(sending, sending.id, now=0)
     engine.pin(pinned.id, pinned, until=2 * DAY_S, now=0)
     assert remembered(engine, now=DAY_S) == ["a.example", "b.example", "c.example", "d.example"]
@@ -106,7 +106,7 @@ def test_domains_with_mail_are_bounded_too(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_the_class_of_a_domain_that_peers_deliver_to_is_forgotten_with_its_mail() -> None:
     engine = build_engine(1)
-    engine.set_backlog("mx:waiting.example", count=1)
+    engine.backlogs.set_own("mx:waiting.example", count=1)
     for name in ("mx:waiting.example", "mx:gone.example"):
         engine.pick(RouteQuery(name), now=0)
     engine.on_timer(now=1)
@@ -144,9 +144,9 @@ def test_only_the_last_used_domains_are_advertised(monkeypatch: pytest.MonkeyPat
 def test_small_backlogs_of_domains_leave_room_for_routes_in_the_advertisement() -> None:
     engine = build_direct()
     for number in range(300):
-        engine.set_backlog(f"mx:d{number}.example", count=1)
-    engine.set_backlog("mx:large.example", count=50)
-    engine.set_backlog("relay", count=1)
+        engine.backlogs.set_own(f"mx:d{number}.example", count=1)
+    engine.backlogs.set_own("mx:large.example", count=50)
+    engine.backlogs.set_own("relay", count=1)
     assert [item.class_id for item in engine.load(now=0).classes] == ["mx:large.example", "relay"]
 
 

@@ -237,7 +237,7 @@ def test_classes_are_advertised_for_exits_but_not_for_peers() -> None:
 
 def test_the_advertised_load_includes_the_backlog() -> None:
     engine = build_engine(1)
-    engine.set_backlog(CLASS, count=7)
+    engine.backlogs.set_own(CLASS, count=7)
     assert engine.load(now=0.0) == Load(classes=(ClassLoad(CLASS, backlog_count=7, oldest_s=0, waiting_count=7),))
 
 

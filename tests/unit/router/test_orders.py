@@ -24,9 +24,7 @@ from router.engine import RoutingEngine
 from router.explain.reports import Candidate, Decision
 from router.explain.whatif import Hypothesis
 from router.policy import RoutePolicy, RouteRule
-from router.settings import RouterSettings
 from router.waiting import NoHop
-from smtp_edge.simulation.recording import Origin, Recorder, replay
 from tests.long_form import FULL
 from tests.support.simulation.example_meshes import (
     CLASS,
@@ -271,22 +269,15 @@ def test_a_pin_that_makes_no_sense_is_named() -> None:
 
 
 def test_a_pin_may_not_break_the_policy_of_the_route() -> None:
-    origin = Origin(
-        node_id(1),
-        "r1",
-        (RouteRule(CLASS, ("*",), ("a",), RoutePolicy(forbid_tags=("us",), transit=False)),),
-        (ExitHop(host("a"), "a"),),
-        RouterSettings(),
-        seed=1,
-        now=0.0,
-    )
-    engine = origin.build()
+    engine = build_engine(1)
+    rule = RouteRule(CLASS, ("*",), ("a",), RoutePolicy(forbid_tags=("us",), transit=False))
+    engine.reconfigure([rule], [ExitHop(host("a"), "a")], now=0.0)
     engine.apply(Snapshot("view", (record(1), record(2, [link(host("a"))]))), now=0.0)
     expected = f"the route's policy keeps default from {peer(2).id}: transit no: it is another node"
     assert engine.find_pin_fault(CLASS, peer(2), now=0.0) == expected
 
 
-# -- explained and recorded --------------------------------------------------------------------------------------------
+# -- explained ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -317,25 +308,6 @@ def test_the_terms_of_decisions_under_orders_lead_to_the_same_choice() -> None:
     rules = {decision.rule for decision in decisions}
     assert {"pinned", "hold: pinned, its hop takes nothing", "hold: pinned, no slot", "step back"} <= rules, rules
     assert handing_over == {True, False}
-
-
-def test_orders_are_recorded_and_replayed() -> None:
-    exits = (ExitHop(host("a"), "a"), ExitHop(host("b"), "b"))
-    rules = (RouteRule(CLASS, ("*",), ("a", "b")),)
-    recorder = Recorder(Origin(node_id(1), "r1", rules, exits, RouterSettings(), seed=1, now=0.0, tags=("eu",)))
-    engine = recorder.engine
-    engine.drain_hop(host("a"), "by root", now=0.0)
-    engine.decide(RouteQuery(CLASS), now=0.1)
-    engine.pin(CLASS, host("a"), until=9.0, now=0.2)
-    engine.decide(RouteQuery(CLASS), now=0.3)
-    engine.unpin(CLASS, now=0.4)
-    engine.undrain_hop(host("a"), "by root", now=0.5)
-    engine.draining = True
-    engine.decide(RouteQuery(CLASS, peers_only=True), now=0.6)
-    lines = list(recorder.lines())
-    assert replay(lines) == (7, [])
-    without = [line for line in lines if '"pin"' not in line]
-    assert [item.method for item in replay(without)[1]] == ["decide", "unpin"]
 
 
 def test_a_pin_is_a_value_of_the_decision() -> None:

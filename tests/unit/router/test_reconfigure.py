@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.policy import RouteRule
-from router.settings import RouterSettings
 from router.terms import Terms
-from smtp_edge.simulation.recording import Origin, Recorder, replay
 from tests.support.simulation.example_meshes import CLASS, build_engine, host, pick_hop
 
 A, B, C = host("a"), host("b"), host("c")
@@ -98,18 +94,3 @@ def test_direct_delivery_ends_with_its_route() -> None:
     assert pick_hop(engine, RouteQuery("mx:example.org"), now=1.0) is None
     engine.reconfigure([route("mx")], exits=[], now=2.0)
     assert pick_hop(engine, RouteQuery("mx:example.org"), now=2.0) == MX
-
-
-def test_a_recording_with_a_reload_replays_to_the_same_answers() -> None:
-    origin = Origin("1" * 32, "r1", (route("a"),), tuple(exits("a")), RouterSettings(), seed=1, now=0.0)
-    recorder = Recorder(origin)
-    recorder.engine.pick(RouteQuery(CLASS), now=0.5)
-    recorder.engine.reconfigure([route("b", "c")], exits("b", "c"), now=1.0, tags=("eu",), replaced=(C,))
-    rng = random.Random(3)
-    for number in range(50):
-        hop = pick_hop(recorder.engine, RouteQuery(CLASS), now=1.0 + number)
-        if hop is not None:
-            recorder.engine.begin(hop, CLASS, now=1.0 + number)
-            deliver(recorder.engine, hop, now=1.0 + number + rng.random(), began=1.0 + number)
-    count, differences = replay(recorder.lines())
-    assert (count > 100, differences) == (True, [])

@@ -156,7 +156,7 @@ def test_one_suspect_among_sound_exits_gets_one_message_at_a_time() -> None:
 
 def test_a_relay_that_drains_gives_its_mail_away() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
-    engine.set_backlog(CLASS, count=8)
+    engine.backlogs.set_own(CLASS, count=8)
     engine.begin(host("a"), CLASS, now=0)
     engine.begin(host("a"), CLASS, now=0)
     assert engine.decide(RouteQuery(CLASS), now=0).rule == "hold: no slot"
@@ -240,7 +240,7 @@ def test_gossip_alone_turns_mail_away_from_a_peer_whose_exits_died() -> None:
 
 def test_a_peer_that_needs_us_to_reach_an_exit_gets_nothing_however_deep_our_backlog() -> None:
     engine = with_peers(record(2, [link(peer(1))]))
-    engine.set_backlog(CLASS, count=1000)
+    engine.backlogs.set_own(CLASS, count=1000)
     engine.begin(host("a"), CLASS, now=0)
     engine.begin(host("a"), CLASS, now=0)
     assert engine.decide(RouteQuery(CLASS), now=0).rule == "hold: no slot"
@@ -287,7 +287,7 @@ def test_reasons_say_since_when_why_and_until_when() -> None:
 
 def test_the_winner_is_named_to_the_losers() -> None:
     engine = with_peers(record(2, [link(host("c"))]), hosts=("a", "b"), via=("a", "b", "c"))
-    engine.set_backlog(CLASS, count=100)
+    engine.backlogs.set_own(CLASS, count=100)
     decision = engine.decide(RouteQuery(CLASS), now=0)
     assert decision.chosen == host("a")
     assert candidate(decision, host("b")).reason == "another smart host is next in turn"

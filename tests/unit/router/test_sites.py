@@ -141,7 +141,7 @@ def test_a_fallback_host_does_not_bypass_a_tls_policy(kind: OutcomeKind, chosen:
         engine.begin(ONE, ONE.id, now=0.0)
         engine.record(AttemptOutcome(ONE, kind, began=0.0, message=str(number)), ONE.id, now=0.0)
     if reloaded:
-        engine.configure_sites(SitePolicy(lookups_max=0))
+        engine.sites.configure(SitePolicy(lookups_max=0))
     for query in (RouteQuery(ONE.id), RouteQuery(ONE.id, avoid=(ONE,))):
         hop = pick_hop(engine, query, now=0.0)
         assert (hop.id if hop else "") == chosen

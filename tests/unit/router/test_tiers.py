@@ -56,7 +56,7 @@ def meet(engine, *links):
 def wait(engine, count, until, class_id=CLASS):
     """Let `count` messages ask twice a second from second 1 on. Return the time and the choice of the first hop."""
     for step in range(2, 2 * until + 1):
-        engine.set_backlog(class_id, count + engine.backlogs.track_traffic(class_id).inflight)
+        engine.backlogs.set_own(class_id, count + engine.backlogs.track_traffic(class_id).inflight)
         if isinstance(choice := engine.pick(RouteQuery(class_id), now=step / 2), Pick):
             return step / 2, choice.hop, choice.rule
     return None
@@ -229,7 +229,7 @@ def build_competing_classes(*, via="a", **route):
 
 def test_a_route_with_a_choice_leaves_an_exit_to_one_without():
     engine = build_competing_classes()
-    engine.set_backlog(CLASS, count=100)
+    engine.backlogs.set_own(CLASS, count=100)
     assert engine.pick(RouteQuery(CLASS), now=1.0) == NoHop(Obstacle.NO_SLOT)
     assert "left to another route" in engine.decide(RouteQuery(CLASS), now=1.0).candidates[0].reason
     assert pick_hop(engine, RouteQuery("one"), now=1.0) == A

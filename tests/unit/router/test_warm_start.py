@@ -46,8 +46,8 @@ def taken(count: int, age_s: int = 0, lasted_s: int = 10, account: str = "one") 
 
 def restart(report: TakenConnections | None, exit_hop: ExitHop = EXIT, listens_s: float = 0.0) -> RoutingEngine:
     engine = build(exit_hop)
-    engine.set_wall_clock(WALL, now=0.0)
-    engine.restore_connections({A.id: report} if report else {}, listens_s)
+    engine.limits.set_wall_clock(WALL, now=0.0)
+    engine.limits.warm_start.restore({A.id: report} if report else {}, listens_s)
     engine.on_timer(now=0.0)
     return engine
 
@@ -196,8 +196,8 @@ def test_a_relay_that_looks_for_its_cluster_does_not_take_all_connections() -> N
 def test_mx_hosts_are_not_remembered() -> None:
     domain = Hop(HopKind.MX, "example.org")
     engine = build(EXIT, ExitHop(domain, "example.org"))
-    engine.set_wall_clock(WALL, now=0.0)
-    engine.restore_connections({domain.id: taken(count=20, account="")}, listens_until=0.0)
+    engine.limits.set_wall_clock(WALL, now=0.0)
+    engine.limits.warm_start.restore({domain.id: taken(count=20, account="")}, listens_until=0.0)
     engine.on_timer(now=0.0)
     assert (engine.free_slots(domain, now=0.0), engine.limits.warm_start.known()) == (2, {})
 

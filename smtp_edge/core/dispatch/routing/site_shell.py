@@ -65,7 +65,7 @@ class SiteShell:
         try:
             while True:
                 self._news.clear()
-                for hop in self._engine.take_lookups():
+                for hop in self._engine.sites.take_lookups():
                     self._spawn(self._look_up(hop))
                 served_at = self._now()
                 has_more_turns = self.give_turns()
@@ -89,7 +89,7 @@ class SiteShell:
         """
         sites = self._engine.sites
         idle_turns = 0
-        while idle_turns < IDLE_TURNS_MAX and (hop := self._engine.next_turn(self._now())) is not None:
+        while idle_turns < IDLE_TURNS_MAX and (hop := self._engine.sites.next_turn(self._now())) is not None:
             before = sites.open_count
             self._dispatcher.serve_class(hop.id)
             idle_turns = 0 if sites.open_count > before else idle_turns + 1
@@ -112,7 +112,7 @@ class SiteShell:
             hosts = await self._client.find_mx_hosts(hop.name)
         except Exception:  # the attempt looks the domain up again, and reports what goes wrong
             log.exception("dispatcher.bug", next_hop=hop.id)
-        self._engine.locate(hop, hosts, self._now())
+        self._engine.sites.locate(hop, hosts, self._now())
         self._report_at = min(self._report_at, self._now() + REPORT_S)
         self._news.set()
         self._dispatcher.serve_class(hop.id)

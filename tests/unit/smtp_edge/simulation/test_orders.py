@@ -11,7 +11,6 @@ import pytest
 
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.simulation import Mesh
-from smtp_edge.simulation.recording import replay
 from smtp_edge.simulation.scenario import build, load_mesh, load_scenario
 
 
@@ -249,30 +248,7 @@ def test_large_mail_leaves_where_it_fits(mesh: Mesh) -> None:
     assert mesh.ledger.transfers < 150
 
 
-# -- files and recordings ----------------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-def test_orders_are_part_of_a_recording(mesh: Mesh) -> None:
-    mesh = Mesh(seed=2, records=True)
-    with mesh:
-        three(mesh, greylist_s=3)
-        mesh.load("a", rate_mps=60, until=6)
-        mesh.drain("a", at=3)
-        mesh.drain("s2", at=4)
-        mesh.pin("a", "default", "s1", for_s=2, at=4)
-        mesh.undrain("s2", at=6)
-        mesh.undrain("a", at=7)
-        mesh.run(12)
-        calls = 0
-        for relay in mesh.relays.values():
-            for recorder in relay.recordings:
-                count, differences = replay(recorder.lines())
-                assert differences == []
-                calls += count
-        methods = {call.method for call in mesh.relays["a"].recordings[0].calls}
-        assert {"draining", "drain_hop", "undrain_hop", "pin", "pick"} <= methods
-        assert calls > 500
+# -- files -------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow

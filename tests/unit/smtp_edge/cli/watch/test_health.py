@@ -62,7 +62,7 @@ def fail(served: Served, hop: str) -> None:
 
 def put(served: Served, age: timedelta = timedelta()) -> None:
     served.run(served.view.store.put(build_new(received_at=datetime.now(UTC) - age), claim=False))
-    served.view.engine.set_backlog("default", 1)
+    served.view.engine.backlogs.set_own("default", 1)
 
 
 def test_a_node_that_is_well_is_ok_with_performance_data(well: Served) -> None:
@@ -154,7 +154,7 @@ def test_deferred_mail_without_a_way_out_stays_critical(well: Served) -> None:
     well.view.engine.peer_session(PEER, False, well.view.now())
     (claim,) = well.run(well.view.store.put(build_new("default", received_at=datetime.now(UTC)))).claims
     well.run(well.view.store.settle([build_deferral(claim, 5)]))
-    well.view.engine.set_backlog("default", 0)
+    well.view.engine.backlogs.set_own("default", 0)
     code, line = check(well)
     assert code == 2
     assert BOTH_DOWN in line
