@@ -16,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from deploy.release import bootstrap, download_packages, run
-from deploy.run import DEV_LOCK, DURATIONS, RUN_LOCK
+from deploy.tasks.environment import DEV_LOCK, RUN_LOCK
+from deploy.tasks.parts import DURATIONS
 from deploy.version import ROOT, git
 
 USER = "visitor"

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from deploy import run
+from deploy.tasks import benches, changes, environment, linters, parts, programs, shell
 
-BENCH = Path(run.ROOT, "tests", "bench")
+BENCH = Path(shell.ROOT, "tests", "bench")
 
 
 @pytest.fixture
@@ -21,34 +24,34 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
         started.append(words[1:])
         return 0
 
-    monkeypatch.setattr(run, "call", call)
-    monkeypatch.setattr(run, "prepare", lambda locks: None)
-    monkeypatch.setattr(run, "install_peers", lambda: None)
-    monkeypatch.setattr(run, "install_visitor_tools", lambda: None)
+    monkeypatch.setattr(shell, "call", call)
+    monkeypatch.setattr(environment, "prepare", lambda locks: None)
+    monkeypatch.setattr(programs, "install_peers", lambda: None)
+    monkeypatch.setattr(programs, "install_visitor_tools", lambda: None)
     return started
 
 
 def fail_at(monkeypatch, word):
     """Let the commands with this word fail."""
-    call = run.call
-    monkeypatch.setattr(run, "call", lambda words, output=None: call(words) or int(word in words))
+    call = shell.call
+    monkeypatch.setattr(shell, "call", lambda words, output=None: call(words) or int(word in words))
 
 
 @pytest.mark.parametrize("command", ["demo", "test"])
 def test_all_parts_run_after_one_has_failed(commands, monkeypatch, capsys, tmp_path, command):
     (tmp_path / "list").write_text("tests/test_root.py::test_owner\n")
-    monkeypatch.setattr(run, "SKIPPED", str(tmp_path / "list"))
+    monkeypatch.setattr(parts, "SKIPPED", str(tmp_path / "list"))
     fail_at(monkeypatch, command)
     assert run.main(["ci"]) == 1
     assert [words[1:3] for words in commands[:3]] == [["deploy.visitor", verb] for verb in ("make", "demo", "test")]
     assert f"@{tmp_path}/list" in commands[3]
-    parts = [Path(words[-1]).stem for words in commands[3:]]
-    assert parts == ["skipped", "slow", "simulation", "e2e", "peers", "alone"]
+    names = [Path(words[-1]).stem for words in commands if "pytest" in words]
+    assert names == ["skipped", "slow", "simulation", "e2e", "peers", "alone"]
     assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED: visitor;")
 
 
 def test_without_a_bare_system_the_commands_run_in_place_before_peers_are_installed(commands, monkeypatch, capsys):
-    monkeypatch.setattr(run, "install_peers", lambda: commands.append(["peers"]))
+    monkeypatch.setattr(programs, "install_peers", lambda: commands.append(["peers"]))
     fail_at(monkeypatch, "make")
     assert run.main(["ci", "e2e", "visitor"]) == 0
     assert commands[1:4] == [["deploy/run.py", "demo"], ["deploy/run.py", "test"], ["peers"]]
@@ -56,7 +59,7 @@ def test_without_a_bare_system_the_commands_run_in_place_before_peers_are_instal
 
 
 def test_a_release_fails_without_a_bare_system(commands, monkeypatch, capsys):
-    monkeypatch.setattr(run, "run_part", lambda name: 0)
+    monkeypatch.setattr(parts, "run_part", lambda name: 0)
     fail_at(monkeypatch, "make")
     assert run.main(["ci", "--release"]) == 1
     assert len(commands) == 1
@@ -68,6 +71,32 @@ def test_a_part_runs_alone_and_ends_with_its_verdict(commands, capsys, words, pa
     assert run.main(words) == 0
     assert [words[-1] for words in commands if "pytest" in words] == [f"--durations-file=build/durations/{part}.tsv"]
     assert capsys.readouterr().out.splitlines()[-1].startswith("Everything passed")
+
+
+def test_the_test_command_of_the_readme_runs_no_linter(commands):
+    assert run.main(["test"]) == 0
+    assert [words[:2] for words in commands] == [["-m", "pytest"]]
+
+
+@pytest.mark.parametrize("linter", ["ruff", "mypy", "lint-imports"])
+def test_ci_fails_if_a_linter_fails(commands, monkeypatch, capsys, linter):
+    monkeypatch.setattr(parts, "test_skipped", lambda record: 0)
+    fail_at(monkeypatch, shell.tool(linter))
+    assert run.main(["ci"]) == 1
+    assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED: lint;")
+
+
+def test_the_script_needs_only_the_standard_library_and_runs_from_any_folder(tmp_path):
+    done = subprocess.run([sys.executable, "-I", "-S", run.__file__, "bench"], cwd=tmp_path, capture_output=True)
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_an_old_python_is_told_what_is_wrong():
+    ast.parse(Path(run.__file__).read_text(), feature_version=(3, 6))
+    program = f"import runpy, sys; sys.version_info = (3, 6); runpy.run_path({run.__file__!r})"
+    done = subprocess.run([sys.executable, "-I", "-S", "-c", program], capture_output=True, text=True)
+    assert done.returncode == 1
+    assert done.stderr.startswith("smtpmesh needs Python 3.11 or newer")
 
 
 def test_an_unknown_part_is_an_error(commands):
@@ -94,7 +123,7 @@ def test_an_unknown_bench_is_an_error(commands: list[list[str]], capsys: pytest.
 
 def test_every_bench_has_one_kind_and_a_name_of_its_own() -> None:
     programs = [path for path in BENCH.rglob("[a-z]*.py") if not path.is_relative_to(BENCH / "lab")]
-    listed = {name for kind in run.BENCH_KINDS for name in run.list_benches(kind)}
+    listed = {name for kind in benches.BENCH_KINDS for name in benches.list_benches(kind)}
     assert sorted(path.stem for path in programs) == sorted(listed)
 
 
@@ -116,13 +145,13 @@ def test_every_bench_has_one_kind_and_a_name_of_its_own() -> None:
     ],
 )
 def test_changed_files_select_the_tests_of_their_folders(files: list[str], tests: list[str]) -> None:
-    assert run.select_tests(files) == tests
+    assert changes.select_tests(files) == tests
 
 
 def test_a_change_runs_the_linters_and_its_tests_that_need_no_other_program(
     commands: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run, "list_changed_files", {"main": ["router/engine.py"]}.get)
+    monkeypatch.setattr(changes, "list_changed_files", {"main": ["router/engine.py"]}.get)
     assert run.main(["test", "--changed"]) == 0
     (tested,) = (words for words in commands if "pytest" in words)
     assert "not (peer or alone or release)" in tested
@@ -131,7 +160,7 @@ def test_a_change_runs_the_linters_and_its_tests_that_need_no_other_program(
 
 
 def test_without_changes_only_the_linters_run(commands: list[list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "list_changed_files", {"HEAD": []}.get)
+    monkeypatch.setattr(changes, "list_changed_files", {"HEAD": []}.get)
     assert run.main(["test", "--changed", "HEAD"]) == 0
     assert ["check", "."] in commands
     assert not any("pytest" in words for words in commands)
@@ -139,15 +168,15 @@ def test_without_changes_only_the_linters_run(commands: list[list[str]], monkeyp
 
 @pytest.mark.parametrize(
     ("of_linters", "of_pytest", "code"),
-    [(1, 0, 1), (0, 1, 1), (0, run.NO_TESTS_COLLECTED, 0), (1, run.NO_TESTS_COLLECTED, 1)],
+    [(1, 0, 1), (0, 1, 1), (0, changes.NO_TESTS_COLLECTED, 0), (1, changes.NO_TESTS_COLLECTED, 1)],
 )
 @pytest.mark.usefixtures("commands")
 def test_a_change_fails_if_a_linter_or_a_test_fails(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], of_linters: int, of_pytest: int, code: int
 ) -> None:
-    monkeypatch.setattr(run, "list_changed_files", lambda base: ["router/engine.py"])
-    monkeypatch.setattr(run, "check", lambda output: of_linters)
-    monkeypatch.setattr(run, "pytest", lambda *arguments: of_pytest)
+    monkeypatch.setattr(changes, "list_changed_files", lambda base: ["router/engine.py"])
+    monkeypatch.setattr(linters, "check", lambda output: of_linters)
+    monkeypatch.setattr(parts, "pytest", lambda *arguments: of_pytest)
     assert run.main(["test", "--changed"]) == code
     assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED" if code else "Everything passed")
 
@@ -175,15 +204,15 @@ def test_changes_are_those_of_the_branch_and_the_working_tree(
     git("mv", "old name", "new name")
     (tmp_path / "edited").write_text("other text")
     (tmp_path / "untracked").touch()
-    monkeypatch.setattr(run, "ROOT", str(tmp_path))
-    assert sorted(run.list_changed_files("main")) == ["committed", "edited", "new name", "old name", "untracked"]
-    assert run.test_changed(["unknown"]) == 1
+    monkeypatch.setattr(changes, "ROOT", str(tmp_path))
+    assert sorted(changes.list_changed_files("main")) == ["committed", "edited", "new name", "old name", "untracked"]
+    assert changes.test_changed(["unknown"]) == 1
     assert "git cannot compare this checkout with unknown" in capsys.readouterr().err
 
 
 def test_the_output_of_an_installer_is_shown_only_if_it_fails(capfd: pytest.CaptureFixture[str]) -> None:
-    run.run(["sh", "-c", "echo Collecting; echo WARNING >&2"])
+    shell.run(["sh", "-c", "echo Collecting; echo WARNING >&2"])
     assert tuple(capfd.readouterr()) == ("", "")
     with pytest.raises(SystemExit):
-        run.run(["sh", "-c", "echo no wheel >&2; false"])
+        shell.run(["sh", "-c", "echo no wheel >&2; false"])
     assert capfd.readouterr().err.startswith("no wheel\nsmtpmesh: this failed: sh")

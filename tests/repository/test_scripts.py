@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from deploy.run import BIOME_ARGUMENTS, ROOT
+from deploy.tasks.linters import BIOME_ARGUMENTS
+from deploy.tasks.shell import ROOT
 from tests.conftest import find_command
 
 
