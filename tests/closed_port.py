@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import socket
 from functools import cache
 
@@ -10,6 +11,7 @@ from functools import cache
 def _bind() -> socket.socket:
     closed = socket.socket()
     closed.bind(("127.0.0.1", 0))  # and never listens
+    atexit.register(closed.close)
     return closed
 
 
