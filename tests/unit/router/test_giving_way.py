@@ -10,7 +10,7 @@ from router.health.arrivals import Punctuality, Timing
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from router.terms import Terms
-from tests.support.simulation.example_meshes import host, node_id
+from tests.support.simulation.example_meshes import host, link, node_id, peer, record, with_peers
 
 NOW = 100.0
 
@@ -63,3 +63,10 @@ def test_a_message_waits_for_the_busy_better_host_only_for_a_while(state, wait_s
     engine.begin(host("b"), "default", NOW, count=100)
     queries = [RouteQuery("default", age_s=age_s, named=named) for age_s in (wait_s - 1, wait_s)]
     assert [engine.decide(query, NOW).chosen for query in queries] == [None, host("a")]
+
+
+def test_mail_that_a_peer_has_given_up_waiting_with_is_not_sent_back():
+    engine = with_peers(record(2, [link(host("b")), link(peer(1))]), via=("a", "b"))
+    engine.set_timings([Timing(host("a"), Punctuality.LATE), Timing(host("b"), Punctuality.PUNCTUAL)], 1.0)
+    assert engine.decide(RouteQuery("default"), 1.0).chosen == peer(2)
+    assert engine.decide(RouteQuery("default", trace=(node_id(2),), age_s=11), 1.0).chosen == host("a")
