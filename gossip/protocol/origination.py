@@ -82,9 +82,10 @@ class AdvertisementRate:
     returns: Passes = field(default_factory=Passes)
 
     def due(self, urgency: Urgency, *, returned: bool = False) -> float:
-        """Return the earliest monotonic time for a version of this urgency.
+        """Return the monotonic time from which this node may advertise a change of the given `urgency`.
 
-        `returned` means that a link has recovered.
+        Ordinary changes wait for the pause after the last advertisement. Bad news may skip that pause from time to
+        time. So may the news that a link works again, for which `returned` is true.
         """
         held = self.issued_at + self.hold_s
         if returned:

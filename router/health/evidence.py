@@ -82,10 +82,12 @@ class Episode:
         self.fault = fault
 
     def weigh(self, words: Mapping[str, Word], now: float) -> None:
-        """Decide whether a host's fault is current, only this node's own, over, or untested for too long.
+        """Set `standing`, by comparing this node's failures at a host with what the other nodes have seen there.
 
-        `words` has each other node's last failure and last success with the same kind of mail, by node id. A fault that
-        probes test is never over or untested here, because a probe will show its end.
+        The fault may still hold, affect only this node, be over, or have gone untested for too long. `words` has each
+        other node's last failure and last success with the same kind of mail, by node id.
+
+        If this node probes the host for the fault, only the first two are possible, since a probe will show the end.
         """
         successes = self._follow_successes(words)
         fault = self.fault

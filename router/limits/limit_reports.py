@@ -29,7 +29,10 @@ class LimitReport:
     """When the report is too old to be used. That time has passed if the node is away."""
 
     def is_user(self, hop_id: str, key: str) -> bool:
-        """Return True if the node uses a hop directly, or reports on the limit `key`."""
+        """Return True if the reporting node takes a part of the limit named `key`, which is that of the exit `hop_id`.
+
+        It does so if it has a link of its own to that exit, or if it says how much of the limit it has used.
+        """
         return hop_id in self.exits or key in self.uses
 
     def may_use(self, hop_id: str, key: str) -> bool:

@@ -197,7 +197,7 @@ def _try(ask: Ask[T], client: NodeClient) -> NodeAnswer[T]:
 
 
 def _keep_failure(listing: Listing) -> NodeAnswer[Never]:
-    """Return the failure of an entry's listing as its answer to any other call."""
+    """Return an answer that repeats why a node could not list the members, so that it need not be asked again."""
     return NodeAnswer(listing.node, None, listing.failure, listing.reason, listing.local, listing.worker)
 
 

@@ -79,7 +79,10 @@ class Listing(NamedTuple):
 
 
 class Blocklists:
-    """The counts of all nodes, as the node `node_id` knows them."""
+    """Decides which smart hosts are on a blocklist, from every node's counts of recipients and of blaming reports.
+
+    `node_id` is the id of this node.
+    """
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
