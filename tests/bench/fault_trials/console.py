@@ -1,10 +1,11 @@
 """Checks what the console, `report` and the stream of events say of real nodes under faults.
 
-    python3 deploy/run.py bench console [night] [stream] [graph] [access] [week] [--pictures FOLDER] [--keep]
+    python3 deploy/run.py bench console [night] [stream] [graph] [picture] [access] [week] [--pictures FOLDER] [--keep]
 
 night    providers die and hang until mail stops, a node is killed, and all restart: the stored times, and the mail
 stream   clients that follow only the events during random faults, beside GetRoutes
 graph    pictures with 3 and 12 nodes, light, dark and narrow, in which no labels may overlap
+picture  console.png for the manual: three nodes whose links have all carried mail; `--pictures docs` replaces it
 access   axe-core on each view, while a provider answers with HTML; it is installed with npm below .venv
 week     the time to open the views after a week of a flapping host, beside a node of the last release
 
@@ -32,6 +33,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from smtp_edge.admin.client.outages import LINK
 from smtp_edge.admin.outage_words import describe_harm, sort_by_harm
+from smtp_edge.admin.wording import SAMPLES_MEASURED
 from smtp_edge.base.monitoring.histogram import Histogram
 from smtp_edge.core.queue.outage_log import Kind, OutageLog, Sight, Topic
 from smtp_edge.core.queue.sql.finding import tallies
@@ -275,6 +277,35 @@ def check_graph(options):
                 yield not overlaps, f"{count} nodes, {look}: {len(overlaps)} overlaps {' '.join(overlaps)}"
 
 
+def use_link(cluster, node, hop):
+    """Send enough mail from a node through one next hop for the link to have scores."""
+    cluster.run_command(node, ["pin", "default", hop]).check_returncode()
+    for _ in range(2 * SAMPLES_MEASURED):
+        send(next(iter(cluster.layout.listeners[node].values())))
+    time.sleep(1)
+    cluster.run_command(node, ["unpin", "default"]).check_returncode()
+
+
+def check_picture(options):
+    with Trial(options) as trial:
+        cluster = trial.cluster
+        trial.cut("mx3", "main")
+        trial.start(9)
+        for node, hop in itertools.product(cluster.relays, ["second", "backup", *cluster.relays]):
+            if hop != node:
+                use_link(cluster, node, hop)
+        time.sleep(30)  # until the rates show only the steady mail
+        trial.open_console()
+        trial.show("overview")
+        time.sleep(10)
+        graph = trial.page.get_by_role("region", name="Routing graph")
+        expect(graph).to_contain_text("because its own link to main is down")
+        trial.page.set_viewport_size({"width": LOOKS["light"][1], "height": 2400})
+        graph.screenshot(path=options.pictures / "console.png")
+        count = graph.inner_text().count("few samples")
+        yield not count, f"{count} links have no scores"
+
+
 @functools.cache
 def fetch_axe():
     folder = SOURCE_ROOT / ".venv" / "peers" / "axe"
@@ -357,7 +388,14 @@ def check_week(options):
         yield len(lines) == 2 and not report.returncode, f"report: {lines}"
 
 
-PARTS = {"night": check_night, "stream": check_stream, "graph": check_graph, "access": check_access, "week": check_week}
+PARTS = {
+    "night": check_night,
+    "stream": check_stream,
+    "graph": check_graph,
+    "picture": check_picture,
+    "access": check_access,
+    "week": check_week,
+}
 
 
 def main():
