@@ -37,8 +37,30 @@ STUBS = {
 
 def read_script() -> str:
     (script,) = [text for text in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) if "systemctl start" in text]
-    assert len(script.splitlines()) <= 5
+    assert len(script.splitlines()) <= 6
     return str(script)
+
+
+def write_stubs(folder: Path, stubs: dict[str, str]) -> None:
+    folder.mkdir(parents=True)
+    for name, text in stubs.items():
+        (folder / name).write_text(f"#!/bin/sh\n{text}\n")
+        (folder / name).chmod(0o755)
+
+
+@pytest.mark.parametrize("failing", ["python3", "systemctl", "smtpmesh"])
+def test_the_script_adds_the_packages_and_a_failure_ends_only_its_loop(tmp_path: Path, failing: str) -> None:
+    stubs = {"ssh": STUBS["ssh"], "python3": 'echo "$NODE" "$@"', "systemctl": "", "smtpmesh": ""}
+    stubs[failing] += '\n[ "$NODE" != mx2 ]'
+    write_stubs(tmp_path / "bin", stubs)
+    script = read_script().replace('add=""', 'add="--add /root/my-sink"')
+    environment = os.environ | {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
+    output = subprocess.check_output(["sh", "-c", f'{script}echo "the shell has $?"'], env=environment, text=True)
+    assert output.splitlines() == [
+        "mx1 smtpmesh/deploy/install.py --add /root/my-sink",
+        "mx2 smtpmesh/deploy/install.py --add /root/my-sink",
+        "the shell has 1",
+    ]
 
 
 @pytest.mark.parametrize("release", RELEASES if FULL else RELEASES[-1:])
@@ -55,10 +77,7 @@ def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, relea
         for relay in relays.values():
             relay.server.command = from_release(old, relay.server.command)
         desk = folder / "desk"
-        (desk / "bin").mkdir(parents=True)
-        for name, text in STUBS.items():
-            (desk / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
-            (desk / "bin" / name).chmod(0o755)
+        write_stubs(desk / "bin", STUBS)
         for name, relay in relays.items():
             (desk / name).symlink_to(relay.folder)
         cluster.start()
