@@ -27,6 +27,7 @@ FIRST, _INIT, _RUN, DIAGRAM, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST
 """The blocks of the README. A further one needs a name here, and a test. tests/e2e/test_two_providers.py runs two."""
 PORTS = ("2525", "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
+HEALTH = "smtpmesh health --everywhere --config mx1"
 WAIT_S = 120
 SHARES = {"smart host A": 1 / 7, "smart host B": 2 / 7, "smart host C": 4 / 7}
 SHARE_OFF_MAX = 0.12
@@ -90,10 +91,11 @@ def test_the_diagram_names_folders_that_exist() -> None:
 @pytest.mark.slow
 def test_the_cluster_sends_a_message_shows_its_routing_table_and_obeys_the_routing_sink(desk: Path) -> None:
     ports = {port: str(find_port(set())) for port in PORTS}
-    cluster = re.sub("|".join(PORTS), lambda found: ports[found[0]], CLUSTER)
+    cluster, binding = (re.sub("|".join(PORTS), lambda found: ports[found[0]], text) for text in (CLUSTER, BINDING))
+    binding = binding.replace("kill ", "echo BOUND\nread -r\nkill ")
     metrics = f"""echo 'metrics.listen = ":{find_port(set())}"' >> mx1/cluster.toml; cp mx1/cluster.toml mx2"""
     cluster = cluster.replace("smtpmesh run", f"{metrics}\nsmtpmesh run", 1)  # as the manual lets a reader add them
-    script = f"{cluster}echo PAUSED\nread -r\n{CALL}{BINDING}wait\n"
+    script = f"{cluster}echo PAUSED\nread -r\n{CALL}{binding}wait\n"
     output = desk / "output"
     with open_shell(script, desk) as shell:
         wait_until(
@@ -112,6 +114,11 @@ def test_the_cluster_sends_a_message_shows_its_routing_table_and_obeys_the_routi
         (folder / "routes.py").write_text(CLIENT)
         assert "Save this routing sink as `mx1/alarms.py`" in README
         (folder / "mx1" / "alarms.py").write_text(SINK)
+        os.write(shell.stdin.fileno(), b"\n")
+        wait_until(lambda: "BOUND" in output.read_text() or shell.poll() is not None, WAIT_S, "the sink has routed")
+        assert shell.poll() is None, output.read_text()
+        assert (folder / "mx2" / "cluster.toml").read_text() == (folder / "mx1" / "cluster.toml").read_text()
+        wait_until(lambda: run(HEALTH, folder).stdout.startswith("SMTPMESH OK - mx1, mx2:"), WAIT_S, "health is OK")
         shell.communicate(b"\n", timeout=WAIT_S)
     assert shell.returncode == 0, output.read_text()
     printed = output.read_text().partition("PAUSED\n")[2].splitlines()
