@@ -53,12 +53,12 @@ def test_the_script_adds_the_packages_and_a_failure_ends_only_its_loop(tmp_path:
     stubs = {"ssh": STUBS["ssh"], "python3": 'echo "$NODE" "$@"', "systemctl": "", "smtpmesh": ""}
     stubs[failing] += '\n[ "$NODE" != mx2 ]'
     write_stubs(tmp_path / "bin", stubs)
-    script = read_script().replace('add=""', 'add="--add /root/my-sink"')
+    script = read_script().replace('add=""', 'add="--add /srv/my-sink"')
     environment = os.environ | {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}"}
     output = subprocess.check_output(["sh", "-c", f'{script}echo "the shell has $?"'], env=environment, text=True)
     assert output.splitlines() == [
-        "mx1 smtpmesh/deploy/install.py --add /root/my-sink",
-        "mx2 smtpmesh/deploy/install.py --add /root/my-sink",
+        "mx1 smtpmesh/deploy/install.py --add /srv/my-sink",
+        "mx2 smtpmesh/deploy/install.py --add /srv/my-sink",
         "the shell has 1",
     ]
 
