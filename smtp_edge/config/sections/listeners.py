@@ -189,7 +189,7 @@ class ListenerSettings(Explicit):
     protocol: Literal["smtp", "http"] = "smtp"
     """With `http`, messages come by `POST /v1/messages` (docs/http-submission.md)."""
     tls: Literal["none", "starttls", "implicit"] = "none"
-    """How sessions use TLS. AUTH is offered only under TLS."""
+    """How sessions use TLS. AUTH is offered only under TLS, or to clients in `legacy_networks`."""
     tls_required: bool = False
     """If true, with `starttls`, mail before STARTTLS is refused. Some servers then cannot deliver."""
     tls_version_min: Literal["1.2", "1.3"] = "1.2"
@@ -220,12 +220,12 @@ class ListenerSettings(Explicit):
     With `defer` it gets 454, so that a mistake here loses no mail.
     """
     auth_users: Path | None = None
-    """A file of `user:hash` lines, which `smtpmesh user add` keeps. It needs TLS.
+    """A file of `user:hash` lines, which `smtpmesh user add` keeps. It needs TLS or `legacy_networks`.
 
     Example: "users"
     """
     auth: str = ""
-    """The name of an [[auth]] that checks passwords, instead of `auth_users`. It needs TLS."""
+    """The name of an [[auth]] that checks passwords, instead of `auth_users`. It needs TLS or `legacy_networks`."""
     auth_any_password: bool = False
     """If true, clients in `allow_networks` may log in with any user and password. They get no user's rights."""
     auth_required: bool = False
