@@ -196,7 +196,7 @@ def show_finding(finding: Finding) -> dict[str, Any]:
     """Return a finding as a JSON object, for `health --json` and the console."""
     since = finding.since.isoformat(timespec="seconds").replace("+00:00", "Z") if finding.since is not None else ""
     fields = asdict(finding)
-    del fields["variant"], fields["failures"]  # only a node's own notices use them
+    del fields["variant"], fields["failures"], fields["returned_s"]  # only a node's own notices use them
     return fields | {
         "level": finding.level.word,
         "text": finding.describe(),

@@ -159,13 +159,15 @@ def _add_mail(finding: Finding, *doubtful: DoubtfulMail) -> Finding:
 def _describe_verdict(name: str, verdict: CanaryVerdict, wall_ms: int, unaware: Sequence[str]) -> Iterator[Finding]:
     """Yield the findings that a host may have swallowed mail in a recent outage, and that it is set aside now."""
     since_ms, until_ms = verdict.past_ms
-    if until_ms and wall_ms < until_ms + REMEMBERED_MS:
+    is_recent = bool(until_ms) and wall_ms < until_ms + REMEMBERED_MS
+    if is_recent:
         text = f"{name} may have swallowed mail between {_show_time(since_ms)} and {_show_time(until_ms)}"
         yield _add_mail(Finding(Cause.CANARY_OUTAGE, name, NOTE, text), _find_doubtful(name, since_ms, until_ms))
     if not verdict.ended_ms:
         count = sum(verdict.taken.values())
+        again = " again" if is_recent else ""
         text = (
-            f"{name} is set aside, as it accepts mail but delivers no canaries; it has taken at least "
+            f"{name} is set aside{again}, as it accepts mail but delivers no canaries; it has taken at least "
             f"{count_of(count, 'message')} since its last good canary of {_show_time(verdict.good.sent_ms)}"
         )
         if verdict.was_only_delay:
@@ -173,6 +175,7 @@ def _describe_verdict(name: str, verdict: CanaryVerdict, wall_ms: int, unaware: 
         if unaware:
             text += f"; nodes without [canary] use it until you drain it: {', '.join(unaware)}"
         finding = Finding(Cause.EXIT_SET_ASIDE, name, WARNING, text, f"# Ask the provider: {CAUSES}.")
+        finding = replace(finding, returned_s=until_ms / 1000)
         if verdict.was_only_delay:
             yield replace(finding, variant=Variant.ONLY_LATE)
         else:

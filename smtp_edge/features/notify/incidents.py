@@ -13,11 +13,12 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from msgspec import Struct, field
 
 from smtp_edge.base.monitoring.findings import Cause, Variant
-from smtp_edge.features.notify.needs import USUAL_DEEDS, Need, Tally, build_usual_need, is_met
+from smtp_edge.features.notify.needs import PLAIN_RUN, USUAL_DEEDS, Need, Tally, build_usual_need, count_successes
 
 RIPE_S = 60.0
 """Trouble is told when it has been seen for this long in all. With more, people hear of it later."""
@@ -26,10 +27,10 @@ QUIET_S = 60.0
 HOST_QUIET_S = 300.0
 """Replaces `QUIET_S` for a smart host, whose faults often pause. With more, people hear of the end later."""
 DOUBT_QUIET_S = 1500.0
-"""Replaces `HOST_QUIET_S` if a host has failed so seldom that its next success may be chance."""
+"""The quiet time while a host's successes may be chance (`Incident.is_in_doubt`)."""
 QUIET_MAX_S = 1800.0
 APART_S = 600.0
-"""Other trouble of a host is new if the old one has not been seen for this long. With less, one fault is told twice."""
+"""Similar trouble of a host is new if the old one was last seen this long ago. With less, one fault is told twice."""
 LAPSE_S = 7 * 86_400.0
 """Trouble that stays untested for this long is forgotten without a notice."""
 NEEDS_MAX = 10
@@ -42,18 +43,11 @@ INCIDENTS_MAX = 100
 """Beyond this, the incidents that ended first are forgotten."""
 
 OUTAGES = frozenset({Cause.EXIT_DOWN, Cause.EXIT_REFUSING, Cause.EXIT_HANGS, Cause.EXIT_SET_ASIDE})
-OF_TAKING = frozenset(
-    {
-        Cause.EXIT_DOWN,
-        Cause.EXIT_REFUSING,
-        Cause.EXIT_HANGS,
-        Cause.EXIT_HARMS,
-        Cause.PARTIAL_FAILOVER,
-        Cause.SENDER_REFUSED,
-        Cause.DOMAIN_REFUSED,
-        Cause.RUN_OF_REFUSALS,
-    }
+SILENCES = frozenset({Cause.EXIT_DOWN, Cause.EXIT_HANGS})
+REFUSALS = frozenset(
+    {Cause.EXIT_REFUSING, Cause.PARTIAL_FAILOVER, Cause.SENDER_REFUSED, Cause.DOMAIN_REFUSED, Cause.RUN_OF_REFUSALS}
 )
+OF_TAKING = SILENCES | REFUSALS | {Cause.EXIT_HARMS}
 """The causes between which a host changes that fails to take mail."""
 OF_DELIVERY = frozenset({Cause.EXIT_SET_ASIDE, Cause.CANARY_MISSING, Cause.CANARY_LATE})
 """The causes between which a host changes that takes mail, and delivers it late or not at all."""
@@ -95,6 +89,8 @@ class Sighting(Struct, frozen=True):
     variant: str = Variant.USUAL
     needs: tuple[Need, ...] | None = None
     """None if a node of 0.9.0 has seen it."""
+    returned_s: float = 0.0
+    """As in `Finding`."""
 
     @property
     def is_of_mailbox(self) -> bool:
@@ -155,6 +151,8 @@ class Debt(Struct):
     is_met: bool = False
     was_met: bool = False
     """Whether it has been met since the trouble was last seen. The quiet time begins then."""
+    successes: int = 0
+    """How many successes the nodes have seen since the last failure."""
 
 
 class Incident(Struct):
@@ -183,6 +181,10 @@ class Incident(Struct):
     """The finding of which a target was last told. The end is told in its words."""
     debts: dict[str, Debt] = field(default_factory=dict)
     """The debts by the ids of their needs."""
+    returned_s: float = 0.0
+    """The latest `returned_s` of its findings."""
+    relapsed_at_s: float = 0.0
+    """When its host was seen to be set aside again. Earlier notices have not told that."""
 
     @property
     def is_ripe(self) -> bool:
@@ -195,6 +197,28 @@ class Incident(Struct):
         is_owed = any(not debt.was_met for debt in self.debts.values())
         return self.is_ripe and is_owed and not self.shown
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether so little has failed and succeeded that the host may still fail now and then.
+
+        There is no doubt about a host that has stopped mail. All mail tests it, so a partial fault soon shows again.
+        """
+        lasted_s = 0.0 if self.pause_s else self.shown_at_s - self.since_s
+        needs = (debt.need for debt in self.debts.values() if debt.successes < PLAIN_RUN)
+        has_stopped_mail = Grade.CRITICAL in self.by_grade
+        return self.is_ripe and not has_stopped_mail and any(need.may_be_partial(lasted_s) for need in needs)
+
+    @property
+    def awaits_evidence(self) -> bool:
+        """Whether its findings have gone, and its end is delayed by more than the usual quiet time."""
+        is_owed = any(not debt.is_met for debt in self.debts.values())
+        return self.is_ripe and not self.shown and (is_owed or self.is_in_doubt)
+
+    @property
+    def _quiet_s(self) -> float:
+        least_s = HOST_QUIET_S if self.last.is_of_host or self.last.is_of_taking else QUIET_S
+        return min(max(least_s, 2 * self.pause_s), QUIET_MAX_S)
+
     def record(self, sighting: Sighting, step_s: float, now_s: float) -> None:
         """Note that the trouble is seen now, `step_s` after the last observation."""
         if not self.present:
@@ -204,6 +228,9 @@ class Incident(Struct):
             self.since_s = now_s
             self.by_grade.clear()
             self.last_told = None
+        elif sighting.returned_s > self.returned_s:
+            self.relapsed_at_s = now_s
+        self.returned_s = max(self.returned_s, sighting.returned_s)
         ripe_s = RIPE_S if sighting.grade is Grade.CRITICAL else PATIENCE_S.get(sighting.cause, RIPE_S)
         for grade in map(Grade, range(Grade.WARNING, sighting.grade + 1)):
             spell = self.spells.setdefault(grade, Spell(ripe_s))
@@ -238,7 +265,8 @@ class Incident(Struct):
             for tally in tallies.get(name, ()):
                 debt.need = debt.need.merge(tally.need)
             still_holds = debt.is_met and debt.need.failed_at_s == before.failed_at_s
-            debt.is_met = still_holds or is_met(debt.need, tallies.get(name, ()))
+            debt.successes = count_successes(debt.need, tallies.get(name, ()))
+            debt.is_met = still_holds or debt.successes >= debt.need.count
             debt.was_met = debt.is_met or (debt.was_met and not self.shown)
 
     def advance(self, now_s: float, *, is_held: bool) -> None:
@@ -250,7 +278,10 @@ class Incident(Struct):
         self.present = max(self.shown, held, min(untested, ripe))
         self.prolong(self.present, now_s)
         kept = min(owed, ripe)
-        self.spells = {grade: spell for grade, spell in self.spells.items() if now_s < spell.ends_at_s or grade <= kept}
+        doubt_s = max(0.0, DOUBT_QUIET_S - self._quiet_s) if self.is_in_doubt else 0.0
+        self.spells = {
+            grade: spell for grade, spell in self.spells.items() if now_s < spell.ends_at_s + doubt_s or grade <= kept
+        }
         if self.present:
             self.seen_at_s = now_s
         if not self.spells:
@@ -258,14 +289,9 @@ class Incident(Struct):
 
     def prolong(self, highest: Grade, now_s: float) -> None:
         """Let the quiet time of the spells up to a grade begin anew."""
-        least_s = HOST_QUIET_S if self.last.is_of_host or self.last.is_of_taking else QUIET_S
-        lasted_s = 0.0 if self.pause_s else self.shown_at_s - self.since_s
-        if self.is_ripe and any(debt.need.may_be_partial(lasted_s) for debt in self.debts.values()):
-            least_s = DOUBT_QUIET_S
-        quiet_s = min(max(least_s, 2 * self.pause_s), QUIET_MAX_S)
         for grade, spell in self.spells.items():
             if grade <= highest:
-                spell.ends_at_s = now_s + quiet_s
+                spell.ends_at_s = now_s + self._quiet_s
 
     def find_untold(self, mark: Mark, target_since_s: float) -> Grade | None:
         """Return the grade to tell a target that has this mark, or None if it is up to date."""
@@ -275,7 +301,8 @@ class Incident(Struct):
         ripe = [grade for grade, spell in self.spells.items() if spell.left_s <= 0 and grade <= self.present]
         is_worse = max(ripe, default=Grade.OVER) > mark.grade
         is_better = self.present == max(self.spells) < mark.grade and not self._may_be_same_fault(mark)
-        return self.present if is_worse or is_better else None
+        has_relapsed = bool(self.shown and mark.grade) and mark.at_s < self.relapsed_at_s <= self.shown_at_s - RIPE_S
+        return self.present if is_worse or is_better or has_relapsed else None
 
     def _may_be_same_fault(self, mark: Mark) -> bool:
         """Return True if a change from an outage to a warning is not worth a notice, or not yet.
@@ -343,7 +370,11 @@ class Incidents(Struct):
         if not 0 <= step_s <= STEP_MAX_S:
             self._resume(step_s, now_s)
             step_s = 0.0
-        placed = [(self._place(sighting, now_s), sighting) for sighting in sorted(sightings, key=_rank)]
+        ranked = sorted(sightings, key=_rank)
+        for sighting in ranked:
+            if self._find_key(sighting, now_s) is None:
+                self._make_room(sighting, now_s)
+        placed = [(self._find_key(sighting, now_s) or sighting.key, sighting) for sighting in ranked]
         worst = dict(placed)
         for key, sighting in worst.items():
             self.by_key.setdefault(key, Incident(sighting, now_s, now_s)).record(sighting, step_s, now_s)
@@ -352,26 +383,29 @@ class Incidents(Struct):
         for key in self.by_key.keys() - worst.keys():
             self.by_key[key].shown = Grade.OVER
 
-    def _place(self, sighting: Sighting, now_s: float) -> str:
-        """Return the key of the incident to which a finding belongs.
-
-        Untested trouble must neither hide new trouble of its host, nor keep that from ending. So it then moves to a key
-        of its own, with its marks.
-        """
+    def _find_key(self, sighting: Sighting, now_s: float) -> str | None:
+        """Return the key of the incident to which a finding belongs, or None if that key has other trouble."""
         key = sighting.key
         if not sighting.is_of_taking:
             return key
-        for name in (key, f"{key}/{sighting.cause}"):
-            if name in self.by_key and _is_same_trouble(self.by_key[name], sighting):
-                return name
-        old = self.by_key.get(key)
-        if old is not None and old.is_untested and now_s - old.shown_at_s >= APART_S:
-            moved = f"{key}/{old.last.cause}"
-            old.debts = self.by_key.get(moved, old).debts | old.debts
-            self.by_key[moved] = old
-            told = {target: Mark(max(int(now_s), mark.at_s + 1)) for target, mark in old.told.items()}
-            self.by_key[key] = Incident(sighting, now_s, now_s, told=told)
-        return key
+        names = sorted(name for name in self.by_key if name == key or name.startswith(f"{key}/"))
+        ripe = {name: self.by_key[name] for name in names if self.by_key[name].is_ripe}
+        alike = {name: incident for name, incident in ripe.items() if not _is_other_kind(incident, sighting)}
+        same = (name for name, incident in alike.items() if _is_same_trouble(incident, sighting))
+        recent = (name for name, item in alike.items() if not item.is_untested or now_s - item.shown_at_s < APART_S)
+        return next(chain(same, recent), None if key in ripe else key)
+
+    def _make_room(self, sighting: Sighting, now_s: float) -> None:
+        """Move the earlier trouble of a host to a key of its own, with its marks.
+
+        It must neither hide the new trouble, nor lend it its beginning, nor keep it from ending.
+        """
+        old = self.by_key[sighting.key]
+        moved = f"{sighting.key}/{old.last.cause}"
+        old.debts = self.by_key.get(moved, old).debts | old.debts
+        self.by_key[moved] = old
+        told = {target: Mark(max(int(now_s), mark.at_s + 1)) for target, mark in old.told.items()}
+        self.by_key[sighting.key] = Incident(sighting, now_s, now_s, told=told)
 
     def settle(
         self,
@@ -476,6 +510,10 @@ class Incidents(Struct):
         """Return the incidents whose findings have gone without evidence."""
         return [incident for incident in self.by_key.values() if incident.is_untested]
 
+    def list_awaiting(self) -> list[Incident]:
+        """Return the untested incidents, and those whose evidence is too weak so far."""
+        return [incident for incident in self.by_key.values() if incident.awaits_evidence]
+
     def list_debts(self) -> list[Debt]:
         """Return the debts of all incidents."""
         return [debt for incident in self.by_key.values() for debt in incident.debts.values()]
@@ -492,6 +530,13 @@ def _is_same_trouble(incident: Incident, sighting: Sighting) -> bool:
     if sighting.needs:
         return any(need.id in incident.debts for need in sighting.needs)
     return any(debt.cause == sighting.cause for debt in incident.debts.values())
+
+
+def _is_other_kind(incident: Incident, sighting: Sighting) -> bool:
+    """Return True if an incident is about a host's refusals and a finding about its silence, or the reverse."""
+    causes = {debt.cause for debt in incident.debts.values()}
+    own, other = (SILENCES, REFUSALS) if sighting.cause in SILENCES else (REFUSALS, SILENCES)
+    return sighting.cause in own and own.isdisjoint(causes) and not other.isdisjoint(causes)
 
 
 def _build_news(key: str, incident: Incident, mark: Mark, grade: Grade, *, is_repeat: bool) -> News:

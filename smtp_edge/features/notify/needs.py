@@ -25,8 +25,10 @@ CHANCE = 1e-4
 """A host that goes on failing in part meets a need with this chance after each failure."""
 RUN_MAX = 60
 """The most successes in a row that are asked for. With more, the end of a rare failure is told later."""
-TOTAL_MIN = 4
-"""So many failures in a row show that a host fails as a whole."""
+PLAIN_RUN = 30
+"""So many successes in a row show a recovery, even if so little had failed that the fault may be partial."""
+TOTAL_MIN = 3
+"""So many failures in a row show that a host fails as a whole. With more, it is suspended before the count is full."""
 BRIEF_S = 600.0
 """So does a login that is refused for this long."""
 SAME_S = 0.1
@@ -123,10 +125,10 @@ def build_usual_need(cause: str, host: str, since_s: float) -> Need:
     return Need(deed, host, since_s, since_s, RUN_MAX if deed is Deed.RUN else 1)
 
 
-def is_met(need: Need, tallies: Iterable[Tally]) -> bool:
-    """Return True if these tallies of a need have enough successes. Those of a node that is behind do not count."""
+def count_successes(need: Need, tallies: Iterable[Tally]) -> int:
+    """Return the successes in these tallies of a need. Those of a node that has missed a failure do not count."""
     current = (tally for tally in tallies if tally.need.failed_at_s >= need.failed_at_s - SAME_S)
-    return sum(tally.successes for tally in current) >= need.count
+    return sum(tally.successes for tally in current)
 
 
 def count_run(share: float) -> int:

@@ -165,10 +165,16 @@ class Notifier:
         outcomes = await asyncio.gather(*(self._send(target, notice) for target in targets))
         return {target.name: outcome.failure for target, outcome in zip(targets, outcomes, strict=True)}
 
-    def list_untested(self) -> list[Finding]:
-        """Return a note for each trouble of a host whose findings have gone without evidence of its end."""
-        untested = [incident for incident in self._incidents.list_untested() if incident.last.is_of_host]
-        return [describe_untested(incident, self._read_clock()) for incident in untested]
+    def revise_untested(self, findings: list[Finding]) -> list[Finding]:
+        """Return the findings with a note for each trouble of a host that has gone without enough evidence of its end.
+
+        These replace the router's notes, which know nothing of the test messages and canaries of other nodes.
+        """
+        if not self._targets:
+            return findings
+        others = [finding for finding in findings if finding.cause != Cause.EXIT_UNTESTED]
+        awaiting = (incident for incident in self._incidents.list_awaiting() if incident.last.is_of_host)
+        return [*others, *(describe_untested(incident, self._read_clock()) for incident in awaiting)]
 
     # -- incidents -----------------------------------------------------------------------------------------------------
 

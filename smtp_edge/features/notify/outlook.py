@@ -18,7 +18,7 @@ from smtp_edge.features.notify.incidents import OF_DELIVERY, OUTAGES, Sighting
 
 ROUTES_MAX = 20
 """Most routes that are examined. Those with a host in trouble come first."""
-WAITS = "cannot leave. It waits in the queue, and is sent as soon as a host works again"
+WAITS = "cannot leave. It waits in the queue, and is sent as soon as a host can be used again"
 YIELDING = frozenset({Cause.EXIT_HARMS, Cause.EXIT_LISTED, Cause.CANARY_LATE})
 """The causes for which a host that takes mail may give way to a better one."""
 TAKES_NO_MAIL = frozenset({*EXIT_FAULTS, HopState.OUT_OF_QUOTA})
@@ -36,14 +36,15 @@ def describe_outlook(
     routes = sorted(filter(_is_route, engine.views.classes.values()), key=lambda item: troubled.isdisjoint(item.exits))
     groups = defaultdict[str, list[str]](list)
     for route in routes[:ROUTES_MAX]:
-        way = _describe_way(_list_hosts(engine, route, present, now), open_)
+        hops = _list_hosts(engine, route, present, now)
+        way = _describe_way(hops, open_, has_other_host=len(route.exits) > 1)
         groups[way].append(name_route(route.class_id))
     if len(groups) == 1 and len(routes) <= ROUTES_MAX:
         return f"Mail {next(iter(groups))}."
     return "\n".join(f"Mail of route {', '.join(names)} {way}." for way, names in groups.items())
 
 
-def _describe_way(hops: Sequence[Hop], trouble: Sequence[Sighting]) -> str:
+def _describe_way(hops: Sequence[Hop], trouble: Sequence[Sighting], *, has_other_host: bool) -> str:
     """Return the words that follow "Mail" if it is offered to these hosts. It *leaves* only through working ones."""
     if not hops:
         return WAITS
@@ -51,7 +52,9 @@ def _describe_way(hops: Sequence[Hop], trouble: Sequence[Sighting]) -> str:
     hosts = " and ".join(names)
     own = [item for item in trouble if item.subject in names]
     if any(item.is_of_taking for item in own):
-        return f"is still offered to {hosts}; what fails there takes another host if it can"
+        if has_other_host:
+            return f"is still offered to {hosts}; what fails there takes another host if it can"
+        return f"is still offered to {hosts}; no other host can take what fails there"
     if any(item.cause in OF_DELIVERY for item in own):
         return f"is still given to {hosts}, and may arrive late or not at all"
     return f"now leaves through {hosts}"

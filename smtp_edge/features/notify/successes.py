@@ -27,6 +27,7 @@ from smtp_edge.core.dispatch.refusals import describe_addressing
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.features.notify.needs import (
+    PLAIN_RUN,
     RUN_MAX,
     TOTAL_MIN,
     Deed,
@@ -70,6 +71,8 @@ class CanaryFacts(Protocol):
 class _Attempt(NamedTuple):
     at: float
     has_failed: bool
+    is_refusal: bool = False
+    """True if the host has refused the message in a session that worked."""
 
 
 class Successes:
@@ -104,7 +107,8 @@ class Successes:
                 keys = {proof.key for proof in _list_proofs(hop, claim, result)}
                 self._taken_at.update(dict.fromkeys(keys & self._taken_at.keys(), now))
         elif _is_failure_of_host(result):
-            self._attempts[hop.name].append(_Attempt(now, has_failed=True))
+            is_refusal = result.stage is not None and result.reading is not None
+            self._attempts[hop.name].append(_Attempt(now, has_failed=True, is_refusal=is_refusal))
 
     # -- needs ---------------------------------------------------------------------------------------------------------
 
@@ -171,6 +175,8 @@ class Successes:
         offset_s = self._convert(0.0)
         first = need.since_s - EARLIER_S - offset_s
         attempts = [item for item in self._attempts.get(need.host, ()) if item.at >= first]
+        if need.deed == Deed.SESSION:
+            attempts = [item for item in attempts if not item.is_refusal]
         failed_at_s = max((item.at + offset_s for item in attempts if item.has_failed), default=0.0)
         has_failed = [item.has_failed for item in attempts]
         count = count_run(estimate_share(has_failed))
@@ -179,8 +185,8 @@ class Successes:
         successes = sum(item.at > after and not item.has_failed for item in attempts)
         has_other_success = self._find_success_s(need) > need.failed_at_s or self._is_over_elsewhere(need)
         if need.count == 1 and has_other_success:
-            successes = 1
-        return Tally(need, min(successes, need.count))
+            successes = max(successes, 1)
+        return Tally(need, min(successes, max(need.count, PLAIN_RUN)))
 
     def _find_success_s(self, need: Need) -> float:
         """Return the time of the last success for a need that a probe, a canary or a test may have brought."""

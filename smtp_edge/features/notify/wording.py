@@ -23,6 +23,10 @@ SUBJECT_CHARACTERS_MAX = 100
 ROUTES_MAX = 8
 OF_CANARIES = OF_DELIVERY | {Cause.CANARY_JUNK, Cause.CANARY_MAILBOX}
 CANARIES = "Canaries are test messages that smtpmesh sends to itself through each provider."
+STOPPED_BY_CANARIES = (
+    "{} may be working, but gets no mail while it is set aside. If it only suppresses the canaries' address, "
+    "nothing is lost, and the next step lets the waiting mail leave at once."
+)
 AWAITED: Mapping[str, str] = {
     Deed.SESSION: "answers",
     Deed.LOGIN: "accepts a message",
@@ -73,6 +77,7 @@ def build_sighting(finding: Finding, needs: tuple[Need, ...] = ()) -> Sighting:
         routes=finding.routes[:ROUTES_MAX],
         variant=str(finding.variant),
         needs=needs,
+        returned_s=finding.returned_s,
     )
 
 
@@ -110,7 +115,7 @@ def write_test(node: str, outlook: str) -> Notice:
 def describe_untested(incident: Incident, now_s: float) -> Finding:
     """Return the note in `health` about the untested trouble of a host."""
     last = incident.get_sighting(incident.present)
-    deeds = (debt.need.deed for debt in incident.debts.values() if not debt.was_met)
+    deeds = [debt.need.deed for debt in incident.debts.values() if not debt.is_met] or [Deed.RUN]
     awaited = " and ".join(dict.fromkeys(AWAITED.get(deed, "works") for deed in deeds))
     ago = duration(now_s - incident.shown_at_s)
     text = f"{last.subject} is untested until it {awaited}; {ago} ago the warning was: {last.text}"
@@ -118,14 +123,14 @@ def describe_untested(incident: Incident, now_s: float) -> Finding:
 
 
 def _join_hosts(news: Sequence[News], shown: Sequence[Sighting]) -> Iterator[News]:
-    """Yield the news, with the end of a host's trouble as an improvement if that host has other trouble."""
+    """Yield the news, with the end of a host's trouble as a line in the warning about its other trouble, if any."""
     for item in news:
         rest = [other for other in shown if other.is_of_host and other.subject == item.sighting.subject]
         if item.grade or not (rest and item.sighting.is_of_host):
             yield item
         else:
             worst = max(rest, key=lambda other: other.grade)
-            yield replace(item, sighting=worst, grade=worst.grade, before=Grade.OVER, ended=item.sighting)
+            yield replace(item, sighting=worst, grade=worst.grade, before=Grade.OVER, since_s=0, ended=item.sighting)
 
 
 def _write_ending(news: Sequence[News], situation: Situation) -> list[str]:
@@ -156,7 +161,7 @@ def _write_headline(sighting: Sighting) -> str:
 
 def _write_paragraph(news: News, situation: Situation) -> str:
     lost = situation.lost.get(news.key, "")
-    lines = _list_lines(news, lost) if news.grade else _list_last_lines(news, lost)
+    lines = _list_lines(news, lost) if news.grade else _list_last_lines(news, lost, situation.untested)
     if news.is_repeat:
         lines.append("You may have got this before: it was first sent through a host that had trouble delivering.")
     return "\n".join(lines)
@@ -167,29 +172,30 @@ def _list_lines(news: News, lost: str) -> list[str]:
     sighting = news.sighting
     words = find_words(sighting.cause, sighting.variant)
     trend = ""
-    if news.ended is not None:
+    if news.grade < news.before:
         trend = ", better than before"
-    elif news.before:
+    elif news.grade > news.before > Grade.OVER:
         trend = ", worse than before"
-    lines = [
-        f"{_label(news)}{trend}: {sighting.text}",
-        f"Since {_show_time(news.since_s)}, seen by node {sighting.node}.",
-    ]
+    lines = [f"{_label(news)}{trend}: {sighting.text}"]
+    if news.since_s:
+        lines.append(f"Since {_show_time(news.since_s)}, seen by node {sighting.node}.")
     if news.is_untested:
         lines.append(f"It was last seen at {_show_time(news.shown_at_s)}, and nothing has tested it since.")
     if news.ended is not None and news.ended.cause != sighting.cause:
         lines.append(f'The earlier warning "{_write_headline(news.ended)}" has ended.')
     if sighting.cause in OF_CANARIES or sighting.variant == Variant.BY_CANARIES:
         lines.append(CANARIES)
+    if sighting.cause == Cause.EXIT_SET_ASIDE and sighting.routes and not sighting.variant:
+        lines.append(STOPPED_BY_CANARIES.format(sighting.subject))
     lines.append(f"Next: {write_command(words.step, sighting.subject)}")
     if lost and sighting.cause in (Cause.EXIT_SET_ASIDE, Cause.CANARY_MISSING) and not sighting.variant:
-        lines.append(f"This lists the mail that is lost unless the canaries still arrive: {lost}")
+        lines.append(f"This lists the mail that may be lost: {lost}")
     lines.append(f"More: smtpmesh docs on-call#{sighting.cause}")
     return lines
 
 
-def _list_last_lines(news: News, lost: str) -> list[str]:
-    """Return the lines about trouble that is over."""
+def _list_last_lines(news: News, lost: str, untested: Sequence[Sighting]) -> list[str]:
+    """Return the lines about trouble that is over. If its host has `untested` trouble, the next step is about that."""
     sighting = news.sighting
     host = sighting.subject
     proof = ""
@@ -202,6 +208,10 @@ def _list_last_lines(news: News, lost: str) -> list[str]:
         step = "Nothing. No canary is missing, so do not send mail again."
         if lost:
             step = f"Some canaries are still missing, so mail may be lost. List it, and send again what matters: {lost}"
+    rest = next((item for item in untested if item.is_of_host and item.subject == host), None)
+    if rest is not None and not lost:
+        rest_step = write_command(find_words(rest.cause, rest.variant).step, host)
+        step = f'The other warning, "{_write_headline(rest)}", may still hold. {rest_step}'
     return [
         f"RESOLVED.{proof} The warning had said: {sighting.text}",
         f"It began at {_show_time(news.since_s)}, and was seen for {duration(news.shown_at_s - news.since_s)}.",

@@ -67,7 +67,7 @@ WORDS: Mapping[str, Words] = {
     Cause.MAIL_LOOP: Words("mail keeps coming back", "Correct the route's smart hosts or the domain's MX records."),
     # -- canaries --
     Cause.EXIT_SET_ASIDE: Words(
-        "{} does not deliver",
+        "{} delivers no test messages and is set aside",
         f"{_SUPPRESSED} Only if it was there, remove it and run: smtpmesh host undrain {{}}\n"
         "Otherwise ask the provider. The host returns by itself when its canaries arrive.",
     ),
@@ -196,9 +196,9 @@ VARIANTS: Mapping[tuple[str, str], Words] = {
     ),
     (Cause.EXIT_SET_ASIDE, Variant.ONLY_LATE): Words("{} delivers late", _WAIT),
     (Cause.SENDER_REFUSED, Variant.UNEXPLAINED): Words(
-        "{} refuses several messages of one sender",
-        "The reply does not say that the sender is at fault. If it is about the recipients or the messages, fix the "
-        "application; otherwise ask the provider. To see the mail that waits: smtpmesh queue",
+        "{} refuses several messages, for an unclear reason",
+        "Read the reply. If it is about the recipients or the messages, fix them in the application; the provider and "
+        "the sender are then fine. Otherwise ask the provider. To see the mail that waits: smtpmesh queue",
     ),
     (Cause.SENDER_REFUSED, Variant.AT_MX): Words("{} defers a sender's mail", "Check its SPF, DKIM and DMARC."),
 }

@@ -8,12 +8,22 @@ The site has SES, SendGrid as a spare, canaries and a mailbox for notices. A day
 a spare with 100 messages a day, and up to two reloads or restarts. A day is wrong unless all of this holds:
 
 - A fault of which `health` has warned for five minutes, or for 20 if it is the mailbox's, is told. A blip is not.
-- At most three notices arrive, and three more if the spare's quota runs out.
-- No RESOLVED is sent while the fault lasts, unless the host loses only a part of its mail. One is sent within 40
-  minutes of the evidence: a message after a total fault, 60 after a partial one, or two punctual canaries. A host on
-  a blocklist has no evidence before its 80 minutes of giving way are over.
-- Each "Mail now leaves through" is true, and no mail is called lost after all canaries have arrived. The way of the
-  next messages is not compared while a partial fault lasts, because it changes from minute to minute.
+- At most three notices arrive.
+- No RESOLVED is sent while the fault lasts. One is sent within 40 minutes of the evidence: a message after a total
+  fault, 60 after a partial one, or two punctual canaries.
+- Each "Mail now leaves through" is true, and no mail is called lost after all canaries have arrived.
+
+The exceptions are these:
+
+- A spare whose quota runs out is a second fault, for which three more notices may arrive.
+- The fault `shard` loses a fifth of the mail. Most canaries arrive, so it may be RESOLVED while it lasts.
+- A host on a blocklist has no evidence before its 80 minutes of giving way are over.
+- A day ends four hours after its fault. If there is no evidence by then, no RESOLVED is due.
+- "Mail now leaves through" is compared with the messages of the next two minutes only if there are at least two, and
+  not during a partial fault, or just before a reload, a restart or the end of the fault.
+
+Canaries and the waiting times of notices are the product's own. To save CPU time, gossip and the periodic tasks of the
+nodes run less often (`SLOW_TIMERS_S`): notices are checked every 15 seconds instead of every two, for example.
 
 `--calm` plays hours with a daily digest, restarts, wrong addresses and blips of the mailbox, but no fault. No notice
 may come, and no mail may take the spare. The exit status is 1 if anything is wrong.

@@ -143,7 +143,7 @@ class Site:
         arrives_at = None if delay_s is None else now + delay_s
         if to == OPERATOR:
             message = email.message_from_bytes(job.data.inline, policy=email.policy.default)
-            title = str(message["Subject"]).removeprefix("smtpmesh ")
+            title = str(message["Subject"]).strip().removeprefix("smtpmesh ")
             self.letters.append(Letter(now, arrives_at, host, title, message.get_content().replace("\r\n", "\n")))
             return ""
         self.canaries[host].append((now, delay_s))
@@ -160,19 +160,22 @@ class Site:
         return found
 
 
-def _build_file(spare_limits, more):
+def _build_file(spare_limits, more, *, is_plain):
     providers = [ChosenProvider("ses", "eu-west-1"), ChosenProvider("sendgrid", "")]
     logins = [SmartHostLogin("user", "ses.password"), SmartHostLogin("", "sendgrid.password")]
-    exits = build_provider_exits(providers, logins)
+    count = 1 if is_plain else 2
+    exits = build_provider_exits(providers[:count], logins[:count])
     exits = exits.replace('provider = "sendgrid"', f'provider = "sendgrid"\nlimits = {list(spare_limits)!r}')
     listener = {"listen": ":2525", "allow_networks": ["127.0.0.0/8"]}
-    sections = {"listener": [listener], "dsn": {"author": APP}, "canary": build_canary_keys(CANARY, APP)}
+    sections = {"listener": [listener], "dsn": {"author": APP}}
+    if not is_plain:
+        sections["canary"] = build_canary_keys(CANARY, APP)
     return exits + build_toml(sections) + more
 
 
 @contextlib.contextmanager
-def open_site(*, seed=1, nodes=1, spare_limits=(), more="") -> Iterator[Site]:
-    """Start a site. `more` is added to its cluster.toml."""
+def open_site(*, seed=1, nodes=1, spare_limits=(), more="", is_plain=False) -> Iterator[Site]:
+    """Start a site. `more` is added to its cluster.toml. One that `is_plain` has no spare and no canaries."""
     with contextlib.ExitStack() as stack:
         for name, seconds in SLOW_TIMERS_S.items():
             stack.enter_context(mock.patch(f"smtp_edge.{name}", seconds))
@@ -180,19 +183,22 @@ def open_site(*, seed=1, nodes=1, spare_limits=(), more="") -> Iterator[Site]:
             mock.patch.object(GossipWorld, "converged", partial(GossipWorld.converged, settings=SLOW_GOSSIP))
         )
         file = Path(stack.enter_context(tempfile.TemporaryDirectory()), "cluster.toml")
-        file.write_text(_build_file(spare_limits, more))
+        file.write_text(_build_file(spare_limits, more, is_plain=is_plain))
         mesh = stack.enter_context(contextlib.closing(Mesh(seed=seed, sample_s=0)))
         site = Site(mesh, seed)
         stack.enter_context(mock.patch("smtp_edge.features.canary.mailbox.Mailbox.visit", site.visit_mailbox))
         stack.enter_context(mock.patch("smtp_edge.features.canary.reader.MailboxReader._get_secret", _give_secret))
         mesh.host("ses", reply_delay_s=0.2)
-        mesh.host("sendgrid", reply_delay_s=0.2, limits=spare_limits)
+        if not is_plain:
+            mesh.host("sendgrid", reply_delay_s=0.2, limits=spare_limits)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", LeftOutWarning)  # about passwords and certificates
             mesh.cluster(file, nodes)
         mesh.run(0)
         for relay in mesh.relays.values():
-            canary = replace(relay.settings.canary, imap="imaps://imap.example.org", oauth="stand-in")
+            canary = relay.settings.canary
+            if not is_plain:
+                canary = replace(canary, imap="imaps://imap.example.org", oauth="stand-in")
             relay.reload(replace(relay.settings, canary=canary, notify=NotifySettings(to=OPERATOR)))
         mesh.run(1)
         yield site

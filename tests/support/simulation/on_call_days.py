@@ -278,7 +278,7 @@ def _check_told(day, site) -> Iterator[str]:
         yield "a blip is told"
     told_s = TOLD_S if day.fault.subject == "ses" else MAILBOX_TOLD_S
     warnings = [item for item in _list_own(day, site.notices) if not item.title.startswith("RESOLVED")]
-    if day.warned_s >= told_s and not (warnings or day.fault.is_blip or day.has_spent_spare):
+    if day.warned_s >= told_s and not (warnings or day.fault.is_blip):
         yield f"health has warned for {day.warned_s / MINUTE:.0f} minutes, and no warning has arrived"
     if len(site.notices) > NOTICES_MAX * (1 + day.has_spent_spare):
         yield f"{len(site.notices)} notices have arrived"

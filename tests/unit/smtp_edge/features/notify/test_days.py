@@ -3,17 +3,28 @@
 import pytest
 from msgspec.structs import replace
 
+from router.decision import Hop
 from tests.bench.benchmarks.incidents import INCIDENTS
 from tests.long_form import FULL, for_release
-from tests.support.simulation.on_call import CANARY, MINUTE, PAUSED, open_site
+from tests.support.simulation.on_call import APP, CANARY, MINUTE, OPERATOR, PAUSED, open_site
 from tests.support.simulation.on_call_days import DENIED, FAULTS, play_calm_hours, play_day
 
 pytestmark = pytest.mark.slow
+
+SET_ASIDE = "WARNING: ses delivers no test messages and is set aside"
 
 
 @pytest.fixture
 def site():
     with open_site() as site:
+        site.run_until(2 * MINUTE)
+        yield site
+
+
+@pytest.fixture
+def plain_site():
+    with open_site(is_plain=True) as site:
+        site.send_until(MINUTE, 10)
         site.run_until(2 * MINUTE)
         yield site
 
@@ -26,7 +37,7 @@ def set_ses_aside(site):
     site.send_until(20 * MINUTE)
     site.delay_s["ses"] = lambda to: None if to == CANARY else 2
     site.run_until(22 * MINUTE)
-    assert site.titles == ["WARNING: ses does not deliver"]
+    assert site.titles == [SET_ASIDE]
 
 
 def test_the_days_have_the_faults_of_the_published_incidents():
@@ -58,6 +69,86 @@ def test_a_pause_that_only_canaries_meet_is_told_as_a_refusal_and_ends_with_a_ca
     site.refuse("ses")
     site.run_until(102 * MINUTE)
     assert (site.titles[1:], list_findings(site)) == (["RESOLVED: ses refuses mail"], [])
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_end_of_a_hang_of_the_only_provider_is_told_five_minutes_after_it_takes_mail(plain_site, count):
+    site = plain_site
+    site.mesh.hang("ses", "dot")
+    for _ in range(count):
+        site.send()
+    site.run_until(6 * MINUTE)
+    assert ("notify-fails", 1) in list_findings(site)
+    site.mesh.recover("ses")
+    site.send()
+    site.run_until(13 * MINUTE)
+    assert (site.titles, list_findings(site)) == (["RESOLVED: ses does not answer"], [])
+
+
+def test_an_outage_soon_after_a_pause_is_told_and_each_ends_by_its_own_evidence(site):
+    site.refuse("ses", PAUSED)
+    site.send_until(2 * MINUTE + 3, 1)
+    site.run_until(4 * MINUTE)
+    site.reload()
+    site.mesh.run(20)
+    site.mesh.kill("ses")
+    site.send()
+    site.run_until(7 * MINUTE)
+    assert site.titles == ["WARNING: ses refuses mail", "WARNING: ses is down"]
+    site.mesh.restart("ses")
+    site.refuse("ses")
+    site.send_until(9 * MINUTE, 30)
+    site.run_until(15 * MINUTE)
+    assert "".join(notice.body for notice in site.notices).count("RESOLVED.") == 2
+    assert list_findings(site) == []
+
+
+def test_a_test_message_at_one_node_ends_the_note_about_a_pause_at_another():
+    async def send_test(node):
+        link = node.engine.link(Hop.parse("host:ses"))
+        await node.courier.send(link, "test", APP, [OPERATOR], b"Subject: test\r\n\r\n")
+
+    with open_site(nodes=2) as site:
+        site.run_until(2 * MINUTE)
+        site.refuse("ses", PAUSED, recipient="*@example.net")
+        for _ in range(3):
+            site.mesh.send("mx2", "ann@example.net", sender=APP)
+        site.run_until(9 * MINUTE)
+        assert list_findings(site) == [("exit-untested", 0)]
+        site.mesh.relays["mx1"].order(send_test)
+        site.run_until(16 * MINUTE)
+        assert (site.titles[-1], list_findings(site)) == ("RESOLVED: ses refuses mail", [])
+
+
+def test_bounces_to_an_address_that_does_not_exist_are_only_a_note_and_no_run_of_refusals(plain_site):
+    site = plain_site
+    site.refuse("ses", "550 5.1.1 User unknown", "rcpt", recipient="no*")
+    for name in ("nobody", "nobody", "ann", "nobody", "nobody"):
+        site.send(name + "{}@example.net", sender="noreply@example.org")
+        site.mesh.run(5)
+    site.run_until(6 * MINUTE)
+    assert (site.titles, list_findings(site)) == ([], [("bounce-held", 0)])
+
+
+def test_no_other_host_is_promised_where_there_is_none(plain_site):
+    site = plain_site
+    site.refuse("ses", "554 Message rejected: Email address is not verified", sender="shop@*")
+    site.send_until(3 * MINUTE, 15, sender="shop@example.org")
+    site.run_until(5 * MINUTE)
+    assert site.notices[0].body.endswith("Mail is still offered to ses; no other host can take what fails there.\n")
+
+
+def test_a_host_that_is_set_aside_again_after_a_mistaken_undrain_is_told_again(site):
+    site.send_until(45 * MINUTE)
+    set_ses_aside(site)
+
+    async def undrain(node):
+        assert node.canaries.release("ses", "ann")
+
+    site.mesh.relays["mx1"].order(undrain)
+    site.run_until(45 * MINUTE)
+    assert site.titles == [SET_ASIDE] * 2
+    assert site.notices[1].body.startswith("WARNING: ses is set aside again")
 
 
 def test_a_refused_sender_stays_a_note_until_its_own_mail_passes(site):
@@ -94,6 +185,20 @@ def test_a_partial_fault_does_not_end_with_the_mail_and_lapses_with_its_host(sit
     relay.reload(replace(relay.settings, smart_host=relay.settings.smart_host[1:], route=routes))
     site.run_until(35 * MINUTE)
     assert (len(site.notices), list_findings(site)) == (1, [])
+
+
+def test_an_outage_ends_with_an_answer_although_the_host_has_refused_a_part_of_the_mail_before(site):
+    site.refuse("ses", DENIED, recipient="receipt*")
+    site.send_until(8 * MINUTE, 10)
+    site.send_until(8 * MINUTE, 20, "receipt{}@example.net")
+    site.run_until(9 * MINUTE)
+    site.mesh.kill("ses")
+    site.send()
+    site.run_until(12 * MINUTE)
+    site.mesh.restart("ses")
+    site.run_until(20 * MINUTE)
+    assert site.titles[1:] == ["WARNING: ses is down", "WARNING: ses refuses a part of the mail"]
+    assert 'The earlier warning "ses is down" has ended.' in site.notices[2].body
 
 
 def test_malformed_recipients_do_not_blame_their_sender(site):

@@ -2,10 +2,12 @@
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from smtp_edge.features.notify.incidents import LAPSE_S, Grade, Incidents, Mark, Sighting
-from smtp_edge.features.notify.needs import Deed, Need, Tally, count_run, estimate_share, is_met
+from smtp_edge.features.notify.needs import Deed, Need, Tally, count_run, count_successes, estimate_share
 from smtp_edge.features.notify.schedule import GATHER_S, Schedule
+from smtp_edge.features.notify.wording import describe_untested
 
 START_S = 1_800_000_000
 PARTIAL = Sighting("partial-failover", "ses", Grade.WARNING, "", "a")
@@ -15,6 +17,7 @@ DEAD = Sighting("node-unreachable", "b", Grade.WARNING, "", "a")
 STOPPED = Sighting("node-stopped", "b", Grade.WARNING, "", "a")
 REFUSING = Sighting("exit-refusing", "ses", Grade.OUTAGE, "", "a")
 SENDER = Sighting("sender-refused", "ses", Grade.WARNING, "", "a", needs=(Need(Deed.SUCH_MAIL, "ses", 0, 0, key=7),))
+PAUSE = replace(REFUSING, text="paused", needs=(Need(Deed.MAIL, "ses", 0, 0, failures=3),))
 MAILBOX = Sighting("canary-mailbox", "canary", Grade.WARNING, "", "a")
 THROTTLED = Sighting("throttled", "ses", Grade.WARNING, "", "a")
 
@@ -65,7 +68,7 @@ CASES = {
     "worse and better": ([(DOWN, 0, 3000), (STOPS_MAIL, 200, 401)], {60: "OUTAGE", 260: "CRITICAL", 700: "OUTAGE"}),
     "flapping": ([(DOWN, at, at + 41) for at in range(0, 1200, 240)], {260: "OUTAGE", 1400: "OVER"}),
     "flapping between grades": (
-        [(PARTIAL, 0, 1201), (DOWN, 200, 300), (DOWN, 800, 900)],
+        [(PARTIAL, 0, 1201), (PAUSE, 200, 300), (PAUSE, 800, 900)],
         {60: "WARNING", 260: "OUTAGE", 1500: "OVER"},
     ),
     "a second incident": ([(DEAD, 0, 101), (DEAD, 2000, 3000)], {60: "WARNING", 160: "OVER", 2060: "WARNING"}),
@@ -96,6 +99,35 @@ def test_untested_trouble_neither_hides_new_trouble_nor_keeps_it_open():
 
 def test_one_success_after_few_failures_is_believed_only_after_a_long_quiet():
     assert play([(REFUSING, 0, 101)]) == {60: "OUTAGE", 1600: "OVER"}
+
+
+@pytest.mark.parametrize(("successes", "notes"), [(29, 1), (30, 0)])
+def test_that_doubt_is_a_note_until_a_run_of_successes_ends_it(successes, notes):
+    incidents = Incidents()
+    play([(REFUSING, 0, 101)], duration_s=500, incidents=incidents)
+    tallies = {debt.need.id: [Tally(debt.need, successes)] for debt in incidents.list_debts()}
+    incidents.settle(tallies, START_S + 500, is_held=lambda _: False, can_be_met=lambda _: True)
+    assert len(incidents.list_awaiting()) == notes
+    assert [news.grade for news in incidents.list_news("chat", START_S)] == [Grade.OVER] * (1 - notes)
+
+
+def test_an_outage_just_after_a_pause_is_told_and_leaves_the_pause_untested():
+    incidents = Incidents()
+    told = play([(PAUSE, 0, 100), (DOWN, 120, 251)], untested={Deed.MAIL: 9999}, incidents=incidents)
+    assert told == {60: "OUTAGE", 180: "OUTAGE", 550: "OVER"}
+    (pause,) = incidents.list_awaiting()
+    assert describe_untested(pause, START_S).text.endswith("the warning was: paused")
+
+
+def test_a_later_outage_has_its_own_beginning_and_the_earlier_warning_its_own_end():
+    incidents = Incidents()
+    spans = [(SENDER, 0, 101), (DOWN, 250, 3000)]
+    assert play(spans, incidents=incidents) == {60: "WARNING", 310: "OUTAGE", 400: "OVER"}
+    assert incidents.by_key[DOWN.key].told["chat"].since_s == START_S + 250
+
+
+def test_two_kinds_of_trouble_that_show_together_are_each_told_once():
+    assert play([(SENDER, 0, 3000), (DOWN, 200, 301)]) == {60: "WARNING", 260: "OUTAGE", 600: "OVER"}
 
 
 @pytest.mark.parametrize(("hosts", "until"), [(["ses"], LAPSE_S), ([], 300)], ids=["a week", "removed"])
@@ -143,8 +175,8 @@ def test_an_incident_that_0_9_0_has_saved_is_not_told_again_and_needs_evidence()
 
 def test_the_successes_of_all_nodes_count_if_they_follow_the_last_failure():
     need = Need(Deed.RUN, "ses", 0, 100, count=10)
-    assert is_met(need, [Tally(need, 6), Tally(need, 4)])
-    assert not is_met(need, [Tally(need, 6), Tally(Need(Deed.RUN, "ses", 0, 90, count=10), 4)])
+    assert count_successes(need, [Tally(need, 6), Tally(need, 4)]) == 10
+    assert count_successes(need, [Tally(need, 6), Tally(Need(Deed.RUN, "ses", 0, 90, count=10), 4)]) == 6
 
 
 @pytest.mark.parametrize(

@@ -48,11 +48,19 @@ def test_the_end_of_one_trouble_is_no_resolved_while_its_host_has_another():
     end = News(down.key, down, Grade.OVER, Grade.OUTAGE, 0, 60)
     notice = write_notice([end], Situation([late]))
     assert notice.title == "smtpmesh WARNING: ses delivers late"
-    assert "better than before" in notice.body
+    assert "Since" not in notice.body
     assert '"ses is down" has ended.' in notice.body
     notice = write_notice([end], Situation(untested=[late]))
     assert notice.title == "smtpmesh RESOLVED: ses is down"
+    assert 'Next: The other warning, "ses delivers late", may still hold. Check the' in notice.body
     assert notice.body.endswith("Still untested, and perhaps not over: ses delivers late")
+
+
+@pytest.mark.parametrize(("routes", "is_said"), [((), False), (("default",), True)])
+def test_a_host_that_is_set_aside_while_mail_waits_is_said_to_be_a_possible_way_out(routes, is_said):
+    aside = Sighting("exit-set-aside", "ses", Grade.OUTAGE, "ses is set aside", "mx1", routes)
+    notice = write_notice([News(aside.key, aside, aside.grade, Grade.OVER, 1, 60)], Situation([aside]))
+    assert ("ses may be working" in notice.body) is is_said
 
 
 def test_a_reply_calls_nobody_and_hides_no_link():
