@@ -19,7 +19,7 @@ class Words(NamedTuple):
     step: str = f"See the details: {HEALTH}"
 
 
-_FIX_ACCOUNT = f"Fix what the reply names or ask the provider, reload, and test: {TEST_HOST}"
+_FIX_ACCOUNT = f"Fix what the reply names or ask the provider. Then run smtpmesh reload, and test: {TEST_HOST}"
 _ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"
 _WAIT = "Check the provider's status page. The mail arrives, so do not send it again. To see the delay: smtpmesh routes"
 _SUPPRESSED = "Look for the canaries' address (canary.to) on the provider's suppression list."

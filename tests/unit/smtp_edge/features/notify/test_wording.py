@@ -22,7 +22,8 @@ def test_a_notice_has_the_reply_the_way_of_the_mail_and_the_next_command():
     assert notice.body.splitlines() == [
         "WARNING, worse than before: ses refuses mail: 554 not verified: (hidden)＠example.net",
         "Since 2027-01-15 08:00 UTC, seen by node mx1.",
-        "Next: Fix what the reply names or ask the provider, reload, and test: smtpmesh send YOUR-ADDRESS --via ses",
+        "Next: Fix what the reply names or ask the provider. Then run smtpmesh reload, and test: "
+        "smtpmesh send YOUR-ADDRESS --via ses",
         "More: smtpmesh docs on-call#exit-refusing",
         "",
         "Mail now leaves through spare.",
