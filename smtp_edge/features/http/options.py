@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from smtp_edge.core.hooks import Webhook
 from smtp_edge.core.queue.entry import KnownRequest
+from smtp_edge.features.http.parse_budget import ParseBudget
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,5 +24,4 @@ class HttpOptions:
     keys_under_way: set[str] = field(default_factory=set)
     lingering: set[object] = field(default_factory=set)
     """The connections beyond a limit that are still open, so that they can get the reason of their refusal."""
-    parsing: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held while a large body is parsed, which can take several times its size in memory."""
+    parse_budget: ParseBudget = field(default_factory=ParseBudget)

@@ -10,6 +10,7 @@ import asyncio
 import hmac
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from importlib.resources import files
@@ -31,7 +32,8 @@ from smtp_edge.features.http.dialogue import Dialogue
 from smtp_edge.features.http.options import HttpOptions
 from smtp_edge.features.http.pacing import PacedTransport
 from smtp_edge.features.http.problems import Problem
-from smtp_edge.features.http.submission import KEY_HEADER, SMALL_BYTES, Submission
+from smtp_edge.features.http.request_body import SMALL_BYTES, RequestBody
+from smtp_edge.features.http.submission import KEY_HEADER, Submission
 from smtp_edge.reply import DRAINED, LOCAL_ERROR, Reply
 
 log = structlog.get_logger()
@@ -271,9 +273,11 @@ class HttpSession(web.RequestHandler):
                 body=(files(__package__) / "openapi.yaml").read_bytes(), content_type="application/yaml"
             )
         dialogue = Dialogue(self._own_options, self._acceptor, self._registry.memory, self._client)
+        body = RequestBody(self._registry.memory, self._shared.folder, request.content_length or 0)
         try:
-            submission = Submission(request, lambda: self._read_body(request), dialogue, self._shared)
-            answer = await submission.run(refusal=self._refusal)
+            with closing(body):
+                submission = Submission(request, lambda: self._read_body(request), body, dialogue, self._shared)
+                answer = await submission.run(refusal=self._refusal)
             return web.json_response(answer, status=202)
         finally:
             await dialogue.close()

@@ -6,7 +6,7 @@
 
 Messages that have arrived belong to the queue, where `queue.active_max` bounds them. Large messages that may be passed
 on from memory without being stored count here until they are delivered; they may use a quarter of the budget, and
-further ones go to spool files.
+further ones go to spool files. The bodies of large HTTP requests count in that quarter too.
 """
 
 from __future__ import annotations

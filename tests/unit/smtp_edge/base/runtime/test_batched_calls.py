@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest import mock
 
-from smtp_edge.base.runtime.batched_calls import CALLS_MAX, run_batched
+from smtp_edge.base.runtime.batched_calls import BATCH_BYTES_MAX, CALLS_MAX, run_batched
 from tests.waiting import LIMIT_S
 
 
@@ -19,6 +19,16 @@ async def test_calls_share_jobs_of_a_bounded_size_and_keep_their_results() -> No
         results = await asyncio.gather(*(run_batched(partial(str, number)) for number in numbers))
     assert results == list(map(str, numbers))
     assert submit.call_count == 3
+
+
+async def test_short_calls_do_not_wait_for_a_large_one() -> None:
+    released = threading.Event()
+    before = asyncio.create_task(run_batched(partial(str, 1), size_bytes=1))
+    large = asyncio.create_task(run_batched(partial(released.wait, LIMIT_S), size_bytes=BATCH_BYTES_MAX))
+    after = asyncio.create_task(run_batched(partial(str, 2), size_bytes=1))
+    assert await asyncio.gather(before, after) == ["1", "2"]
+    released.set()
+    assert await large
 
 
 async def test_a_call_does_not_run_on_the_event_loop() -> None:
