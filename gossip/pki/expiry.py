@@ -15,6 +15,8 @@ from cryptography import x509
 
 from gossip.pki.identity import Identity, Member
 
+DUE_SHARE = 1 / 3
+"""A certificate is renewed when less than this fraction of its lifetime is left."""
 WARNING_DAYS = 30
 AUTHORITY_WARNING_DAYS = 180
 """How many days before its expiry a warning is given for the certificate of the cluster's authority.
@@ -101,3 +103,11 @@ def find_ending(ends: Iterable[CertificateEnd], at: datetime) -> list[Certificat
 
 def _get_warning_period(end: CertificateEnd) -> timedelta:
     return timedelta(days=AUTHORITY_WARNING_DAYS) if end.kind is CertificateKind.AUTHORITY else end.warning
+
+
+def is_due(certificate_pem: bytes, at: datetime) -> bool:
+    """Return True if less than `DUE_SHARE` of the certificate's lifetime is left."""
+    certificate = x509.load_pem_x509_certificate(certificate_pem)
+    begins_at = certificate.not_valid_before_utc
+    ends_at = certificate.not_valid_after_utc
+    return ends_at - at < (ends_at - begins_at) * DUE_SHARE

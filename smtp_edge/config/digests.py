@@ -17,12 +17,6 @@ from smtp_edge.config.values.section import Section
 SECTIONS = ("reply", "sender_limit", "outbound")
 DIRECT_SECTIONS = ("mx", "domain", "site", "tls", "mta_sts")
 """The sections that matter only on nodes that deliver directly."""
-SECTION = "shared "
-"""The prefix in the names of digests of the shared file's sections."""
-FILE = "file "
-"""The prefix in the names of digests of the files that the shared file names."""
-ALONE = "alone "
-"""The prefix in the names of what only one node may keep, such as a mailing list. The value is the name of its sink."""
 LOCAL_KEYS = ("source", "helo", "own_names", "family", "given")
 """The keys that describe one machine, and so may differ between nodes."""
 

@@ -16,7 +16,8 @@ from router.health.suspensions import DIRECT_CLASSES
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.judge import EFFECT_OF, HUNG_S
-from smtp_edge.core.queue.outage_log import Kind, Sight, Topic
+from smtp_edge.core.queue.outage_log import Sight, Topic
+from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.node.evidence_exchange import EvidenceExchange
 from smtp_edge.node.hop_watch import OVERALL, HopWatch
 from smtp_edge.node.parts import Parts
@@ -26,7 +27,7 @@ LOOK_S = 3.0
 PER_HOP_S = 0.02
 """What each next hop adds to that time, because judging it takes time."""
 LOOK_MAX_S = 8.0
-"""The longest time between two looks. It must be well below `outage_log.BLIND_S`."""
+"""The longest time between two looks. It must be well below `outage_terms.BLIND_S`."""
 REST_SHARE = 0.1
 """The part of that time which passes between two looks however much is reported."""
 HOPS_AT_ONCE = 200

@@ -10,7 +10,7 @@ from gossip.status import EventKind, MemberState
 from router.decision import CandidateVerdict, HopState, OutcomeKind
 from router.explain.reports import TierState
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.outage_log import Kind
+from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.query import Status
 
 PROTO = Path(__file__).resolve().parents[2] / "proto/smtpmesh/admin/v1/admin.proto"

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from operator import add
 
+from router.hop_ids import name_provider
 from smtp_edge.admin.calls.handler import reads
 from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.calls.selection import SelectionError, read_words
@@ -35,7 +36,6 @@ from smtp_edge.core.queue.tally import (
     NAMES_STORED,
     QUARTER_S,
     Counts,
-    name_provider,
 )
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb

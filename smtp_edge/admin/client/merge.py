@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from smtp_edge.base.monitoring.histogram import find_bucket
-from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
 from smtp_edge.core.queue.history_lines import (
+    EXPANSION,
     HistoryEvent,
 )
 from smtp_edge.core.queue.query import COPIES_MAX, Field, build_condition, matches_recipient

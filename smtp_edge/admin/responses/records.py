@@ -18,7 +18,7 @@ from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure
 from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.config.own_classes import EXPANSION
-from smtp_edge.core.dispatch.dsn import forwarded
+from smtp_edge.core.queue import history_lines
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
 from smtp_edge.core.queue.history_lines import (
     AdoptionLine,
@@ -388,7 +388,7 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
     arrived_at = read_time(mail.queue_id) or entry.received_at
     if entry.trace:
         arrival = _Shown(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
-    elif entry.client.startswith(forwarded.EXPANSION):
+    elif entry.client.startswith(history_lines.EXPANSION):
         arrival = _Shown(arrived_at, "created", detail=f"as {mail.queue_id} by the {entry.client}")
     else:
         arrival = _Shown(arrived_at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")

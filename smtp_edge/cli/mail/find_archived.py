@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from router.hop_ids import name_provider
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail
 from smtp_edge.cli.shared.tables import count_of
-from smtp_edge.core.queue.tally import name_provider
 from smtp_edge.tools.archive_files import ArchiveFolder
 
 if TYPE_CHECKING:

@@ -11,6 +11,9 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
+EXPANSION = "expansion of"
+"""The prefix of `QueueEntry.client` that marks mail to the targets of aliases and lists."""
+
 
 class HistoryEvent(enum.StrEnum):
     """What a line of history records. The values are stored."""

@@ -8,7 +8,6 @@ times are seconds since 1970.
 
 from __future__ import annotations
 
-import enum
 import math
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -18,16 +17,13 @@ from typing import NamedTuple
 import msgspec
 
 from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S, Histogram
+from smtp_edge.core.queue.outage_terms import BLIND_S, FLAP_S, Kind
 from smtp_edge.core.queue.tally import QUARTER_S, UNSAVED_MAX
 
-FLAP_S = 300
-"""Faults of one kind with at most this time between them are one outage. A higher value joins unrelated ones."""
 RESUME_S = 60
 """A fault that returns within this time continues its spell, with an interruption."""
 PAUSES_MAX = 30
 """Most interruptions of a spell whose times are kept. Further ones count only in their sum."""
-BLIND_S = 20
-"""If two looks are further apart, the process was frozen or the clock has jumped, and the time was not observed."""
 SLICE_S = 15
 """The longest slice of mail. It is the precision of the counts at a node that does not see an outage itself."""
 SLICES_MAX = 90
@@ -38,17 +34,6 @@ REASON_CHARACTERS_MAX = 300
 
 Mail = dict[str, dict[str, dict[int, int]]]
 """Delivered recipients by route, provider and bucket of the delay."""
-
-
-class Kind(enum.StrEnum):
-    """What a spell says about its subject. The values are stored."""
-
-    WATCHED = "watched"
-    """The node knew whether the subject works."""
-    FAILURE = "failure"
-    QUOTA = "quota"
-    DRAIN = "drain"
-    STOP = "stop"
 
 
 class Topic(NamedTuple):

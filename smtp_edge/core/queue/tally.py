@@ -20,7 +20,7 @@ from itertools import groupby
 import msgspec
 
 from router.class_ids import DIRECT_PREFIX, MX_VIA, split_class_id
-from router.hop_ids import PEER_PREFIX
+from router.hop_ids import HOST_PREFIX, PEER_PREFIX, name_provider
 from router.waiting import AND, describe_failure
 from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
@@ -57,7 +57,6 @@ FAILING = "failing_recipients"
 LATE_VOLUMES = "volumes"
 """The key of `Counts.further` that has the numbers of late outcomes."""
 EXPIRED = "still undelivered at the end of its lifetime in the queue"
-_HOST = "host:"
 _VARIABLE = re.compile(r"[@\d]")
 _QUOTED = re.compile(r"(?<=: )[45]\d\d[ -].*", re.DOTALL)
 _CODES = re.compile(r"\d{3}[ -](?:\d\.\d+\.\d+ )?")
@@ -253,7 +252,7 @@ class Tally:
         if cause and any(note.cause == cause for note in settlement.notes):
             return
         reason = _generalise_cause(cause) if cause else _generalise(fate.reply)
-        if settlement.hop.startswith(_HOST):
+        if settlement.hop.startswith(HOST_PREFIX):
             reason = describe_failure(settlement.hop, reason)
         quarter.rank("deferral_reasons", [reason] * len(fate.recipients))
 
@@ -339,13 +338,6 @@ class Tally:
             self.quarters[start_s] = quarter
         quarter.changed = True
         return quarter
-
-
-def name_provider(hop: str) -> str:
-    """Return the name of a smart host by its id, `mx` for all MX hosts, and an empty string for any other next hop."""
-    if hop[:5] == _HOST:
-        return hop[5:]
-    return MX_VIA if hop.startswith(DIRECT_PREFIX) else ""
 
 
 def _count_domains(addresses: Iterable[tuple[str, int]]) -> Counter[str]:

@@ -16,6 +16,7 @@ import structlog
 from cryptography import x509
 
 from gossip.durable_file import replace_file
+from gossip.pki.expiry import is_due
 from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.config.settings import ClusterSettings
 from smtp_edge.config.values.endpoints import AUTHORITY_PORT, Endpoint
@@ -28,8 +29,6 @@ CHECK_S = 3600.0
 """The time between two checks of the certificate, and the longest time between two attempts to renew it."""
 RETRY_FIRST_S = 10.0
 """The pause after the first failed attempt, which then doubles. After a boot, the authority may be a moment late."""
-DUE_SHARE = 1 / 3
-"""A certificate is renewed when less than this fraction of its lifetime is left."""
 
 REMINDER = timedelta(days=1)
 """The time between two log lines that ask the operator to renew the certificate."""
@@ -38,14 +37,6 @@ REMINDER = timedelta(days=1)
 def find_end(certificate_pem: bytes) -> datetime:
     """Return the time at which a certificate expires."""
     return x509.load_pem_x509_certificate(certificate_pem).not_valid_after_utc
-
-
-def is_due(certificate_pem: bytes, at: datetime) -> bool:
-    """Return True if less than `DUE_SHARE` of the certificate's lifetime is left."""
-    certificate = x509.load_pem_x509_certificate(certificate_pem)
-    begins_at = certificate.not_valid_before_utc
-    ends_at = certificate.not_valid_after_utc
-    return ends_at - at < (ends_at - begins_at) * DUE_SHARE
 
 
 def list_authorities(cluster: ClusterSettings, gossip_addresses: Iterable[str]) -> list[str]:

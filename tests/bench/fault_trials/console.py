@@ -33,7 +33,8 @@ from playwright.sync_api import expect, sync_playwright
 from smtp_edge.admin.client.outages import LINK
 from smtp_edge.admin.outage_words import describe_harm, sort_by_harm
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.core.queue.outage_log import Kind, OutageLog, Sight, Topic
+from smtp_edge.core.queue.outage_log import OutageLog, Sight, Topic
+from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.sql.finding import tallies
 from smtp_edge.testing.faults import Faults, HangRule, HostReply
 from smtp_edge.testing.fixture.configured import ConfiguredCluster

@@ -14,10 +14,9 @@ from dataclasses import replace
 from router.addresses import canonical_address
 from smtp_edge.core.dispatch.dsn.text import decode_xtext
 from smtp_edge.core.queue.entry import QueueEntry, RecipientResult
+from smtp_edge.core.queue.history_lines import EXPANSION
 from smtp_edge.reply import Reply
 
-EXPANSION = "expansion of"
-"""The prefix of `QueueEntry.client` that marks mail to the targets of aliases and lists."""
 _UTF8_ESCAPE = re.compile(r"\\x\{(10[0-9A-F]{4}|[0-9A-F]{2,5})\}")
 _FOR_CLAUSE = re.compile(rb"\r\n\tfor <[^<>\r\n]*>(?=;\r\n)")
 

@@ -24,8 +24,8 @@ import structlog
 from router.decision import OutcomeKind
 from router.reading import About, Reading, Stage
 from smtp_edge.base.smtp.address import parse_mailbox
-from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
 from smtp_edge.core.queue.entry import Claim
+from smtp_edge.core.queue.history_lines import EXPANSION
 from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, Recipient

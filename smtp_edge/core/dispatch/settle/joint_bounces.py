@@ -20,7 +20,6 @@ from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import build_dsn
-from smtp_edge.core.dispatch.dsn.forwarded import EXPANSION
 from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.dispatch.settle.settlement import plan_replacement
 from smtp_edge.core.queue.entry import (
@@ -33,6 +32,7 @@ from smtp_edge.core.queue.entry import (
     RecipientResult,
     Settlement,
 )
+from smtp_edge.core.queue.history_lines import EXPANSION
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.wait import Wait
 

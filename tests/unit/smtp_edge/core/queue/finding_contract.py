@@ -13,7 +13,8 @@ from msgspec import structs
 
 from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
-from smtp_edge.core.queue.outage_log import Kind, Sight, Summary, Topic
+from smtp_edge.core.queue.outage_log import Sight, Summary, Topic
+from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.query import (
     AttemptFilter,
     Field,

@@ -18,6 +18,7 @@ import pytest
 from msgspec import structs
 from structlog.testing import capture_logs
 
+from gossip.pki.expiry import is_due
 from gossip.pki.identity import Authority, Identity, Member, TrustBundle, certificate_der, new_key, node_id_of
 from gossip.pki.revocation_files import build_text
 from smtp_edge.base.monitoring.problems import Problems
@@ -30,7 +31,7 @@ from smtp_edge.setup.enrollment.authority_service import (
 from smtp_edge.setup.enrollment.cluster_part import read_cluster_part
 from smtp_edge.setup.enrollment.invitation import InvitationError, Token
 from smtp_edge.setup.enrollment.names import NodeNames
-from smtp_edge.setup.enrollment.renewal import CertificateRenewal, find_end, is_due
+from smtp_edge.setup.enrollment.renewal import CertificateRenewal, find_end
 from smtp_edge.setup.enrollment.renewal_check import RenewalCheck
 from tests.support.parts.served_authority import (
     AUTHORITY,
