@@ -1,6 +1,6 @@
 """Measures direct delivery beside Postfix, and what it costs as a node grows old.
 
-    python3 deploy/run.py bench direct [--cases usual,new] [--messages 20000] [--rounds 3] [--workers 1,2]
+    python3 deploy/run.py bench direct [--cases usual,new,distant] [--messages 20000] [--rounds 3] [--workers 1,2]
     python3 deploy/run.py bench direct --mode parts [--cases usual] [--messages 20000] [--rounds 3]
     python3 deploy/run.py bench direct --mode counts [--cases new] [--release COMMIT]
     python3 deploy/run.py bench direct --mode age [--messages 20000] [--rest 600]
@@ -9,6 +9,7 @@
     case     the mail                                                          the MX hosts
     usual    goes to a long tail of domains, 60 % of it at four operators      offer STARTTLS, 20 to 150 ms away
     new      goes to a new domain with every message, which is the worst case  answer at once, without TLS
+    distant  goes to a new domain with every message                           offer STARTTLS, 20 to 150 ms away
 
 `compare`, the default, times each relay from its first message until the hosts have the last one. The relays take turns
 within each round, and each starts cold. Both may open 20 connections to a destination and 200 in all. For Postfix a
@@ -48,7 +49,7 @@ from tests.bench.lab.figures import spread, table
 from tests.bench.lab.relays import callgrind, ground, own, postfix, sampling
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayError
 from tests.bench.lab.relays.ground import Ground
-from tests.bench.lab.relays.internet import CURVES, Internet, draw_usual_domains, list_new_domains
+from tests.bench.lab.relays.internet import CURVES, Internet, draw_usual_domains, list_distant_domains, list_new_domains
 from tests.bench.lab.relays.mail import HEADER, LINE
 from tests.bench.lab.relays.process import PORT, Relay, write_pem
 
@@ -101,7 +102,11 @@ Groups = X25519:P-256
 """
 """Postfix prefers X25519 by its own settings. A node follows those of OpenSSL, which differ between machines."""
 RIVAL = "Postfix"
-CASES: dict[str, Callable[[], Iterator[str]]] = {"usual": draw_usual_domains, "new": list_new_domains}
+CASES: dict[str, Callable[[], Iterator[str]]] = {
+    "usual": draw_usual_domains,
+    "new": list_new_domains,
+    "distant": list_distant_domains,
+}
 
 Bars = dict[str, bool]
 """Whether each bar is met, by its description."""

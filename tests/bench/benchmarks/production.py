@@ -13,8 +13,9 @@ With `--counts` nothing is timed: callgrind counts the instructions of one worke
 
 The body is ASCII text, unless the case has HTML. `--attachment` replaces that text with a short one in UTF-8 and a file
 in base64. Such mail and the HTML have to be converted to 7 bits before they are signed, which Postfix does not do.
+In `equal`, both relays do the same work.
 
-    case       smtpmesh, always without cut-through                   Postfix
+    case       smtpmesh, without cut-through                          Postfix
     stored     nothing else                                           nothing else
     limit      a sender limit                                         nothing else
     events     delivery events                                        nothing else
@@ -23,6 +24,7 @@ in base64. Such mail and the HTML have to be converted to 7 bits before they are
     tls        all three, and clients use STARTTLS and AUTH           OpenDKIM and STARTTLS, without AUTH
     text       all three, with a third as many messages of 65 KiB     OpenDKIM
     html       as `text`, but indented HTML in 8 bit                  OpenDKIM
+    equal      as `html`, but only signed, with `convert = false`     OpenDKIM
     line       as `html`, but in one long line                        OpenDKIM
     raw        as `html`, but submitted by HTTP as a whole message    as `html`
     json       as `html`, but submitted by HTTP as JSON               as `html`
@@ -89,6 +91,7 @@ use = "dkim"
 priority = 32767
 with = {{ domain = "example.org", selector = "s", key = "{files}/dkim.pem" }}
 """
+DKIM_UNCONVERTED = DKIM.replace(" }}", ", convert = false }}")
 LIMIT = """
 [[sender_limit]]
 by = "sender"
@@ -145,12 +148,18 @@ class Case:
     media_type: str = ""
     """The type of the clients' HTTP requests, or empty if they use SMTP."""
     sessions: int = load.SESSIONS
+    cut_through: bool = False
+
+    @property
+    def signs(self) -> bool:
+        """Whether mail gets a DKIM signature."""
+        return DKIM in self.sections or DKIM_UNCONVERTED in self.sections
 
     @property
     def rival(self) -> Case:
         """The case that Postfix runs for comparison."""
         by_smtp = HTML if self.media_type else self
-        return replace(by_smtp, sections=(DKIM,) if DKIM in self.sections else (), endpoint=ENDPOINT_PORT, waiting=0)
+        return replace(by_smtp, sections=(DKIM,) if self.signs else (), endpoint=ENDPOINT_PORT, waiting=0)
 
 
 HTML = Case(mix=Mix(65 * KIB), divisor=3, build=mail.build_html)
@@ -163,6 +172,7 @@ CASES = {
     "tls": Case(mix=Mix(4 * KIB, tls=True)),
     "text": replace(HTML, build=mail.build_text),
     "html": HTML,
+    "equal": replace(HTML, sections=(DKIM_UNCONVERTED,)),
     "line": replace(HTML, build=mail.build_long_line),
     "raw": replace(HTML, media_type="message/rfc822"),
     "json": replace(HTML, media_type="application/json", build=mail.build_json),
@@ -383,7 +393,7 @@ def build_node(case: Case, place: Ground, workers: int = 1) -> Contender:
     """Return smtpmesh as a case configures it."""
     sections = "".join(case.sections).format(files=place.memory, endpoint=case.endpoint)
     no_dns = '[dns]\nservers = ["127.0.0.1:1"]\n'  # the DKIM record is looked up, and the last release lacks check_dkim
-    more = f"{no_dns}[queue]\ncut_through = false\nentries_max = 10_000_000\n{sections}"
+    more = f"{no_dns}[queue]\ncut_through = {str(case.cut_through).lower()}\nentries_max = 10_000_000\n{sections}"
 
     def prepare(where: Place) -> list[str]:
         command = own.prepare_node(where, workers=workers, more=more)
@@ -438,7 +448,7 @@ async def fill(folder: Path, count: int) -> None:
 
 def build_postfix(case: Case, place: Ground) -> Contender:
     """Return the tuned Postfix, with OpenDKIM if the case signs mail."""
-    if DKIM not in case.sections:
+    if not case.signs:
         return postfix.TUNED_POSTFIX
     settings = {**postfix.TUNED, "smtpd_milters": f"inet:127.0.0.1:{MILTER_PORT}", "message_size_limit": "52428800"}
 

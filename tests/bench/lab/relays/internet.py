@@ -71,6 +71,11 @@ def list_new_domains() -> Iterator[str]:
     return (f"d{number}.test" for number in itertools.count())
 
 
+def list_distant_domains() -> Iterator[str]:
+    """Yield domains of which none comes twice, and whose hosts are distant and offer STARTTLS."""
+    return (f"d{number}.{OWN}.test" for number in itertools.count())
+
+
 def draw_usual_domains(seed: int = 1) -> Iterator[str]:
     """Yield the domains of usual mail. Within each group, the domain of rank N gets 1/N as much as the first."""
     rng = random.Random(seed)

@@ -7,6 +7,8 @@ import json
 import random
 
 HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
+DRAFT = {"from": "sender@example.org", "to": ["reader@example.net"], "subject": "invoice"}
+"""The header as the keys of a JSON request."""
 LINE = "A line of the invoice, with its amount and with some more words.\n"
 ATTACHMENT = """\
 MIME-Version: 1.0
@@ -59,8 +61,14 @@ def build_long_line(size_bytes: int) -> str:
 
 def build_json(size_bytes: int) -> str:
     """Return the message of `build_html` as a request for an HTTP listener."""
-    html = _build_table(HTML_ROW, size_bytes)
-    return json.dumps({"from": "sender@example.org", "to": ["reader@example.net"], "subject": "invoice", "html": html})
+    return json.dumps({**DRAFT, "html": _build_table(HTML_ROW, size_bytes)})
+
+
+def build_json_attachment(size_bytes: int) -> str:
+    """Return a request for an HTTP listener with a short text and a file."""
+    content = base64.b64encode(random.Random(1).randbytes(size_bytes * 3 // 4)).decode()
+    file = {"name": "invoice.pdf", "type": "application/pdf", "content": content}
+    return json.dumps({**DRAFT, "text": LINE, "attachments": [file]})
 
 
 def _build_table(row: str, size_bytes: int) -> str:
