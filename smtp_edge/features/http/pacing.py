@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from smtp_edge.base.runtime.chunk_line import chunk_line
+from smtp_edge.base.smtp.line_ends import count_lines
 
 PIECE_BYTES = 16 * 1024
 """The most input that the parser gets at once, and so the most that an error can quote."""
@@ -68,7 +69,7 @@ class PacedTransport:
         while self._unparsed and self._wants_input() and self._lines < TURN_LINES:
             piece = bytes(self._unparsed[:PIECE_BYTES])
             del self._unparsed[:PIECE_BYTES]
-            self._lines += piece.count(b"\n")
+            self._lines += count_lines(piece)
             self._parse(piece)
         if self._wants_input() and self._lines >= TURN_LINES:
             self._wire.pause_reading()
