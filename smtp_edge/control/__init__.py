@@ -1,1 +1,1 @@
-"""Operators' commands that change a running node, its findings, and recovery after crashes and restores."""
+"""Operators' commands that change a running node, and the state of its limits. See also `health` and `recovery`."""

@@ -20,7 +20,7 @@ from smtp_edge.base.runtime.outside_server import show_outages
 from smtp_edge.config.container_file import find_container_config
 from smtp_edge.config.settings import ClusterSettings, Settings
 from smtp_edge.config.workers import Worker
-from smtp_edge.control.crashing_mail import CrashingMail
+from smtp_edge.control.recovery.crashing_mail import CrashingMail
 from smtp_edge.daemon.waiting import wait_for_start
 from smtp_edge.node.errors import blame_async
 from smtp_edge.node.node import Node

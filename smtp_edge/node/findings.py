@@ -10,8 +10,8 @@ from datetime import datetime
 import structlog
 
 from smtp_edge.base.monitoring.findings import Finding
-from smtp_edge.control.facts import Bounds, HealthInputs
-from smtp_edge.control.judge import DEFAULT_BOUNDS, judge
+from smtp_edge.control.health.facts import Bounds, HealthInputs
+from smtp_edge.control.health.judge import DEFAULT_BOUNDS, judge
 
 log = structlog.get_logger()
 

@@ -15,7 +15,7 @@ from router.health.evidence import Episode, Standing
 from router.health.suspensions import DIRECT_CLASSES
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.control.judge import EFFECT_OF, HUNG_S
+from smtp_edge.control.health.judge import EFFECT_OF, HUNG_S
 from smtp_edge.core.queue.outage_log import Sight, Topic
 from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.node.evidence_exchange import EvidenceExchange

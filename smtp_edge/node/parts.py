@@ -12,10 +12,10 @@ from router.policy import RouteTable
 from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.settings import Settings
-from smtp_edge.control.doubtful_transfers import DoubtfulTransfers
+from smtp_edge.control.health.partial_failover import PartialFailovers
 from smtp_edge.control.overrides import Overrides
-from smtp_edge.control.partial_failover import PartialFailovers
 from smtp_edge.control.queue_commands import QueueCommands
+from smtp_edge.control.recovery.doubtful_transfers import DoubtfulTransfers
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher

@@ -13,7 +13,7 @@ from router.decision import ACCEPTED, Hop, HopKind
 from router.health.deferrals import is_own_deferral
 from router.health.suspensions import group_class
 from router.reading import About
-from smtp_edge.control.facts import Unserved
+from smtp_edge.control.health.facts import Unserved
 from smtp_edge.core.dispatch.waiting_delivery import Attempt
 
 UNSERVED_S = 300.0

@@ -26,7 +26,7 @@ from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.config.settings import Settings, SinkSettings, sink_names
 from smtp_edge.config.signing import complete_sinks
 from smtp_edge.config.toml_text import format_value
-from smtp_edge.features.applications.dkim import covers, parse_domains, parse_selector, parse_unsigned
+from smtp_edge.features.builtin_sinks.dkim import covers, parse_domains, parse_selector, parse_unsigned
 from smtp_edge.setup.operator_files import write_file
 from smtp_edge.sinks.engine.rules import parse_rule
 

@@ -73,7 +73,7 @@ def _list_keys(settings: Settings) -> list[tuple[SignedDomain, object]]:
 async def _find_fault(item: SignedDomain, settings: Settings) -> str | None:
     """Return what is wrong with a record, "" if nothing is, or None if the key or a certain answer is lacking."""
     from smtp_edge.base.dns.client import DnsClient, parse_name
-    from smtp_edge.features.applications.dkim import load_key
+    from smtp_edge.features.builtin_sinks.dkim import load_key
     from smtp_edge.setup.dkim import find_record_fault
 
     dns = settings.dns

@@ -65,9 +65,9 @@ def _check_expander(expander: Binding, checkers: Sequence[Binding]) -> Iterator[
 def _check_lists(chain: SinkChain, stores: Sequence[Binding]) -> Iterator[str]:
     """Warn of lists that close the domain of a mail store, or whose mail goes to an alias or is rewritten."""
     # A node without lists does not import these sinks.
-    from smtp_edge.features.applications.aliases.sink import Aliases
-    from smtp_edge.features.applications.lists.sink import Lists
-    from smtp_edge.features.applications.rewrite import Rewrite
+    from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
+    from smtp_edge.features.builtin_sinks.lists.sink import Lists
+    from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 
     for position, lists in enumerate(chain.expanders):
         if not isinstance(lists.sink, Lists):
@@ -91,8 +91,8 @@ def _check_lists(chain: SinkChain, stores: Sequence[Binding]) -> Iterator[str]:
 
 def _check_srs(editors: Sequence[Binding]) -> Iterator[str]:
     """Warn of a `rewrite` sink that sees senders only after SRS has replaced them. Other rules mean other mail."""
-    from smtp_edge.features.applications.rewrite import Rewrite
-    from smtp_edge.features.applications.srs import SRS
+    from smtp_edge.features.builtin_sinks.rewrite import Rewrite
+    from smtp_edge.features.builtin_sinks.srs import SRS
 
     for first, second in combinations(editors, 2):
         if not (isinstance(first.sink, SRS) and isinstance(second.sink, Rewrite)):

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.features.applications.replication.table_changes import build_message
+from smtp_edge.features.builtin_sinks.replication.table_changes import build_message
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.long_form import FULL

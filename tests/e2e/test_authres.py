@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from smtp_edge.envelope import Client
-from smtp_edge.features.applications.authres.sink import AuthRes
+from smtp_edge.features.builtin_sinks.authres.sink import AuthRes
 from smtp_edge.sinks.api import NodeServices
 from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import Outcome, ask

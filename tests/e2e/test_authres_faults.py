@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 
 from smtp_edge.envelope import Client
-from smtp_edge.features.applications.authres.sink import AuthRes
-from smtp_edge.features.applications.dkim import DKIM
+from smtp_edge.features.builtin_sinks.authres.sink import AuthRes
+from smtp_edge.features.builtin_sinks.dkim import DKIM
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.e2e import nameservers
 from tests.e2e.nameservers import Nameservers

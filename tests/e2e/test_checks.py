@@ -18,8 +18,8 @@ from urllib.parse import quote, unquote
 
 import pytest
 
-from smtp_edge.features.applications.restrictions.sink import Restrictions
-from smtp_edge.features.applications.srs import Scheme
+from smtp_edge.features.builtin_sinks.restrictions.sink import Restrictions
+from smtp_edge.features.builtin_sinks.srs import Scheme
 from smtp_edge.sinks.testing import CLIENT, ask
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster

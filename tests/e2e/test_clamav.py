@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from smtp_edge.features.applications.clamav.sink import ClamAV
+from smtp_edge.features.builtin_sinks.clamav.sink import ClamAV
 from smtp_edge.sinks.testing import ask
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster

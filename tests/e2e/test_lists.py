@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.features.applications.lists.store import Store
+from smtp_edge.features.builtin_sinks.lists.store import Store
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e import list_scenario as story
 from tests.e2e import mailman
@@ -21,7 +21,7 @@ from tests.long_form import FULL
 from tests.support.processes.operator_commands import smtpmesh
 from tests.support.processes.scene import admin_calls, wait_until
 from tests.support.servers.keeper import Keeper, Kept
-from tests.unit.smtp_edge.features.applications.lists.members import add_members
+from tests.unit.smtp_edge.features.builtin_sinks.lists.members import add_members
 
 SETTINGS = """\
 [[sink]]

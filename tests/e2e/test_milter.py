@@ -31,8 +31,8 @@ from tests.long_form import for_release
 from tests.support.processes.operator_commands import smtpmesh
 from tests.support.processes.scene import wait_until
 from tests.support.servers.keeper import Keeper
-from tests.unit.smtp_edge.features.applications.dkim_keys import verifies, write
-from tests.unit.smtp_edge.features.applications.milter.builders import milter, packet
+from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import verifies, write
+from tests.unit.smtp_edge.features.builtin_sinks.milter.builders import milter, packet
 
 OPENDKIM = """\
 Mode s

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.features.applications.disclaimer.sink import Disclaimer
+from smtp_edge.features.builtin_sinks.disclaimer.sink import Disclaimer
 from smtp_edge.sinks.testing import ask
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster

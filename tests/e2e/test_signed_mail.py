@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smtp_edge.features.applications.dkim import DKIM
-from smtp_edge.features.applications.lists.store import Store
-from smtp_edge.features.applications.milter.sink import Milter
+from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.lists.store import Store
+from smtp_edge.features.builtin_sinks.milter.sink import Milter
 from smtp_edge.sinks.testing import ask
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
@@ -28,8 +28,8 @@ from tests.support.parts.dkimpy import is_signed
 from tests.support.processes.namespaces import Row, call_inside, unavailable
 from tests.support.processes.scene import admin_calls, wait_until
 from tests.support.servers.keeper import Keeper
-from tests.unit.smtp_edge.features.applications.dkim_keys import record_of, write
-from tests.unit.smtp_edge.features.applications.lists.members import add_members
+from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import record_of, write
+from tests.unit.smtp_edge.features.builtin_sinks.lists.members import add_members
 
 pytestmark = pytest.mark.peer("ip", "opendkim")
 

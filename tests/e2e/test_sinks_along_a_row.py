@@ -19,14 +19,14 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.features.applications.lists.store import Store
+from smtp_edge.features.builtin_sinks.lists.store import Store
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.mesh_sink_scene import MEMBERS, SINKS, Scene, expanded, kill_at_the_question, kill_at_the_scan
 from tests.e2e.relay_row import settle_in, visited
 from tests.support.processes.namespaces import Row, call_inside, unavailable
 from tests.support.processes.scene import admin_calls, wait_empty, wait_until
 from tests.support.servers.keeper import Keeper
-from tests.unit.smtp_edge.features.applications.lists.members import add_members
+from tests.unit.smtp_edge.features.builtin_sinks.lists.members import add_members
 
 pytestmark = pytest.mark.peer("ip")
 MORE_SINKS = """\

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.features.applications.sql import Sql
+from smtp_edge.features.builtin_sinks.sql import Sql
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.support.processes.scene import admin_calls, wait_until
 from tests.support.servers.postgresql import PostgreSQL, postgresql
-from tests.unit.smtp_edge.features.applications.storing.sql_killed import KILL_STEPS, check_kills
-from tests.unit.smtp_edge.features.applications.storing.store_contract import (
+from tests.unit.smtp_edge.features.builtin_sinks.storing.sql_killed import KILL_STEPS, check_kills
+from tests.unit.smtp_edge.features.builtin_sinks.storing.store_contract import (
     ANN,
     BOB,
     Shelf,

@@ -115,7 +115,7 @@ def test_mail_goes_on_while_nobody_reads_the_log(folder: Path) -> None:
 
 
 def test_health_is_critical_while_a_client_waits_for_a_sink_that_hangs(folder: Path) -> None:
-    start = "import smtp_edge.control.judge as it; it.REPLY_OVERDUE_S = 1; import smtp_edge.cli as it"
+    start = "import smtp_edge.control.health.judge as it; it.REPLY_OVERDUE_S = 1; import smtp_edge.cli as it"
     gate = folder / "gate"
     script = f"cat > /dev/null; while [ ! -e {gate} ]; do sleep 0.1; done"
     sink = f'[[sink]]\nuse = "exec"\ntimeout = "{LIMIT_S}s"\nwith = {{ command = ["/bin/sh", "-c", "{script}"] }}\n'

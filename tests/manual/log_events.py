@@ -50,7 +50,7 @@ SUBJECTS = {
 """The headings of the page, each with the first words of its events. A whole name takes precedence."""
 FOLDERS = {
     "smtp_edge/features/postgres": "Second copies, PostgreSQL and takeovers",
-    "smtp_edge/features/applications": "Built-in sinks",
+    "smtp_edge/features/builtin_sinks": "Built-in sinks",
 }
 """The heading for all events that are described in a folder."""
 REMARKS = {"Bugs": "Please report each of these events, with its traceback."}

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import UnionType
 from typing import Any, get_args, get_origin
 
-from smtp_edge.features.applications.lists.addresses import MailingList
+from smtp_edge.features.builtin_sinks.lists.addresses import MailingList
 from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
 from tests.manual import keys
 from tests.manual.fields import read_field_docstrings

@@ -12,7 +12,7 @@ from smtp_edge.admin.calls.outages import recall_outages
 from smtp_edge.admin.calls.selection import read_words
 from smtp_edge.admin.responses import convert
 from smtp_edge.config.values.endpoints import Endpoint
-from smtp_edge.control.facts import Bounds
+from smtp_edge.control.health.facts import Bounds
 from smtp_edge.node.events import Subscription
 from smtp_edge.node.node import Node
 from smtp_edge.setup.enrollment.renewal import find_end

@@ -1,6 +1,6 @@
 """Asks nodes for their findings, and merges them over the cluster, for `smtpmesh health` and the console.
 
-A node judges itself (`control.judge`). The answers of a node of release 0.1.0 are turned into facts for the same
+A node judges itself (`control.health.judge`). The answers of a node of release 0.1.0 are turned into facts for the same
 function. A node that gives no answer is a finding too. Only `ask_node` does I/O.
 """
 
@@ -16,8 +16,8 @@ from router.hop_ids import PEER_PREFIX, name_hop
 from smtp_edge.admin.client.answers import Failure, NodeAnswer, list_named_values
 from smtp_edge.admin.wording import omit_events, read_findings
 from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, UNKNOWN, WARNING, Cause, Finding, Level, merge_findings
-from smtp_edge.control.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
-from smtp_edge.control.judge import DEFAULT_BOUNDS, DIFFERENCES, judge
+from smtp_edge.control.health.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
+from smtp_edge.control.health.judge import DEFAULT_BOUNDS, DIFFERENCES, judge
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:

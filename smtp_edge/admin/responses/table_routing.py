@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from router.decision import Hop
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.features.applications.transport import Transport
+from smtp_edge.features.builtin_sinks.transport import Transport
 from smtp_edge.node.node import Node
 from smtp_edge.sinks.api import Client, LookupFailed, Route, RouteRequest, ServerOut, Unreachable
 from smtp_edge.sinks.engine.explain import describe_route_answer

@@ -72,7 +72,7 @@ def _run_process(settings: Any, config: Path, *worker: Any) -> int:
 def _order_hold(settings: Any) -> None:
     """Leave an order in the folder of each worker to put its queued mail on hold when it starts."""
     from smtp_edge.config.workers import list_workers
-    from smtp_edge.control.restored_queue import order_hold
+    from smtp_edge.control.recovery.restored_queue import order_hold
     from smtp_edge.setup.retired_workers import find_stranded
 
     workers = [*list_workers(settings.node.workers), *(item.worker for item in find_stranded(settings))]

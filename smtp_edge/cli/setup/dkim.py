@@ -41,7 +41,7 @@ def add(domains: tuple[str, ...], selector: str | None, config: Path) -> None:
     allow_networks.
     """
     from smtp_edge.config.shared_file import find_shared_file
-    from smtp_edge.features.applications.dkim import parse_domains, parse_selector
+    from smtp_edge.features.builtin_sinks.dkim import parse_domains, parse_selector
     from smtp_edge.setup.dkim import SELECTOR, format_record
 
     try:
@@ -130,7 +130,7 @@ def _list_signed(settings: Settings) -> list[SignedDomain]:
 
 
 def _load_public_key(item: SignedDomain) -> PublicKey:
-    from smtp_edge.features.applications.dkim import load_key
+    from smtp_edge.features.builtin_sinks.dkim import load_key
 
     try:
         return load_key(item.key).public_key()

@@ -67,7 +67,7 @@ def health(
     and compared with the others. With --everywhere, all nodes are checked. With --local, nothing is compared.
     """
     from smtp_edge.admin.client.health import ask_node, merge_answers
-    from smtp_edge.control.facts import Bounds
+    from smtp_edge.control.health.facts import Bounds
 
     bounds = Bounds(warn_waiting, crit_waiting, warn_oldest, crit_oldest)
     try:

@@ -16,7 +16,7 @@ import structlog
 
 from gossip.durable_file import replace_file
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.control.stuck_mail import compute_pause
+from smtp_edge.control.health.stuck_mail import compute_pause
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import HOLD_NOTICE, is_hold_notice
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key

@@ -28,7 +28,7 @@ from smtp_edge.base.monitoring.findings import Cause, Finding, Variant
 from smtp_edge.base.runtime.background import BackgroundTasks
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.sections.notify import NotifySettings
-from smtp_edge.control.judge import AWAY
+from smtp_edge.control.health.judge import AWAY
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.features.notify.board import Board, decode_board, encode_board
 from smtp_edge.features.notify.incidents import ABSENCES, Incidents, News, Sighting

@@ -13,7 +13,7 @@ from router.policy import DestinationClass
 from router.priority import Priority
 from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.control.judge import EXIT_FAULTS
+from smtp_edge.control.health.judge import EXIT_FAULTS
 from smtp_edge.features.notify.incidents import OF_DELIVERY, OUTAGES, Sighting
 
 ROUTES_MAX = 20

@@ -21,7 +21,7 @@ from router.health.suspensions import group_class
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_THE_EXIT, About
 from smtp_edge.base.monitoring.findings import Cause, Finding, Variant
-from smtp_edge.control.partial_failover import PartialFailovers, may_blame_host
+from smtp_edge.control.health.partial_failover import PartialFailovers, may_blame_host
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import describe_addressing
 from smtp_edge.core.queue.entry import Claim

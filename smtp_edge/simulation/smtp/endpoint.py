@@ -6,7 +6,7 @@ import asyncio
 import json
 
 from smtp_edge.config.sections.events import CLIENT
-from smtp_edge.features.applications.webhook import EventWebhook, WebhookAnswer, WebhookRequest
+from smtp_edge.features.builtin_sinks.webhook import EventWebhook, WebhookAnswer, WebhookRequest
 from smtp_edge.simulation.ledger import Endpoint
 
 REQUEST_S = 0.01

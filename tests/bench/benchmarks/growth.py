@@ -26,7 +26,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.features.applications.lists.store import Effect, State, Store
+from smtp_edge.features.builtin_sinks.lists.store import Effect, State, Store
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show

@@ -64,7 +64,7 @@ SUBJECTS = {
         (
             *(f"smtp_edge/core/queue/sql/{name}.py" for name in ("custody", "transfer", "settle", "maintain")),
             "smtp_edge/core/queue/sql/queue_memo.py",
-            "smtp_edge/control/restored_queue.py",
+            "smtp_edge/control/recovery/restored_queue.py",
             *(f"smtp_edge/features/copies/{name}.py" for name in ("states", "owner", "uploads", "kept_queue")),
             "smtp_edge/features/canary/message.py",
         ),

@@ -65,7 +65,7 @@ TARGET = Target(
     instrumented=(
         "smtp_edge.config",
         "smtp_edge.sinks.engine",
-        "smtp_edge.features.applications",
+        "smtp_edge.features.builtin_sinks",
         "router.limits.limit",
     ),
     modules=("smtp_edge.config.load", "smtp_edge.sinks.engine.bindings", *SINK_MODULES),

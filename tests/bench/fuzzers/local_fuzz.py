@@ -34,9 +34,9 @@ def one_input(data: bytes) -> None:
     from smtp_edge.cli.mail.local_message import Failure, check_address, prepare_message
     from smtp_edge.cli.mail.local_session import LocalSession
     from smtp_edge.cli.mail.sendmail import parse_arguments
-    from smtp_edge.features.applications.header_checks import PartScanner, TooComplex
-    from smtp_edge.features.applications.restrictions.lists import parse_result
-    from smtp_edge.features.applications.srs import Scheme
+    from smtp_edge.features.builtin_sinks.header_checks import PartScanner, TooComplex
+    from smtp_edge.features.builtin_sinks.restrictions.lists import parse_result
+    from smtp_edge.features.builtin_sinks.srs import Scheme
     from smtp_edge.sinks.message.mime import MediaType
 
     began, text = time.process_time(), data.decode("utf-8", "replace")
@@ -74,11 +74,11 @@ TARGET = Target(
     name="local_fuzz",
     one_input=one_input,
     seeds=seeds,
-    instrumented=("smtp_edge.features.applications", "smtp_edge.cli.mail", "smtp_edge.base.smtp"),
+    instrumented=("smtp_edge.features.builtin_sinks", "smtp_edge.cli.mail", "smtp_edge.base.smtp"),
     modules=(
-        "smtp_edge.features.applications.header_checks",
-        "smtp_edge.features.applications.restrictions.lists",
-        "smtp_edge.features.applications.srs",
+        "smtp_edge.features.builtin_sinks.header_checks",
+        "smtp_edge.features.builtin_sinks.restrictions.lists",
+        "smtp_edge.features.builtin_sinks.srs",
         "smtp_edge.cli.mail.local_session",
         "smtp_edge.cli.mail.sendmail",
     ),

@@ -36,9 +36,9 @@ def one_input(data: bytes) -> None:
     from smtp_edge.base.tables.text import Keys
     from smtp_edge.config.tables import TableError
     from smtp_edge.config.text_files import TextFileError, decode_text
-    from smtp_edge.features.applications.aliases.sink import AliasTable
-    from smtp_edge.features.applications.recipients import RecipientList
-    from smtp_edge.features.applications.rewrite import RewriteTable
+    from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
+    from smtp_edge.features.builtin_sinks.recipients import RecipientList
+    from smtp_edge.features.builtin_sinks.rewrite import RewriteTable
     from smtp_edge.features.notify.urls import parse_urls
 
     began = time.process_time()
@@ -84,15 +84,15 @@ TARGET = Target(
         "router.addresses",
         "router.patterns",
         "smtp_edge.config",
-        "smtp_edge.features.applications",
+        "smtp_edge.features.builtin_sinks",
         "smtp_edge.features.notify.urls",
         "smtp_edge.auth",
         "smtp_edge.base.tables",
     ),
     modules=(
-        "smtp_edge.features.applications.aliases.sink",
-        "smtp_edge.features.applications.recipients",
-        "smtp_edge.features.applications.rewrite",
+        "smtp_edge.features.builtin_sinks.aliases.sink",
+        "smtp_edge.features.builtin_sinks.recipients",
+        "smtp_edge.features.builtin_sinks.rewrite",
         "smtp_edge.features.notify.urls",
         "smtp_edge.auth.senders",
         "smtp_edge.base.tables.cidr",

@@ -14,7 +14,9 @@ from router.refusals import treatment
 from smtp_edge.admin.responses import drain_progress
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage import spool
-from smtp_edge.control import judge, queue_transitions, restored_queue, stuck_mail
+from smtp_edge.control import queue_transitions
+from smtp_edge.control.health import judge, stuck_mail
+from smtp_edge.control.recovery import restored_queue
 from smtp_edge.core.dispatch.routing.routing_shell import RoutingShell
 from smtp_edge.core.dispatch.settle import settlement
 from smtp_edge.core.queue.classify import Classifier
@@ -193,11 +195,11 @@ FAILING_TESTS = {
         f"{_UNIT}/features/senders/test_refusals.py::test_a_count_is_given_back_if_the_store_certainly_refuses"
     ),
     "restore_ignores_hold_option": (
-        f"{_UNIT}/control/test_restored_queue.py"
+        f"{_UNIT}/control/recovery/test_restored_queue.py"
         "::test_without_anybody_to_ask_an_order_holds_all_and_is_remembered_until_it_is_released"
     ),
     "one_page_is_restored": (
-        f"{_UNIT}/control/test_restored_queue.py::test_mail_that_ended_since_the_backup_is_not_sent_again"
+        f"{_UNIT}/control/recovery/test_restored_queue.py::test_mail_that_ended_since_the_backup_is_not_sent_again"
     ),
     "one_page_of_a_sender_is_read": f"{_ORDERS}::test_the_mail_of_a_sender_is_removed_from_all_pages",
     "already_have_it": f"{_STORE}::test_mail_that_was_given_up_is_stored_when_its_heir_sends_it_back",

@@ -235,7 +235,7 @@ def try_installer(server: Server, installer: str) -> None:
     program = server.run("readlink /opt/smtpmesh/bin")
     server.run(f"! {installer} --add /absent")
     packages = server.run("/opt/smtpmesh/bin/python3 -c 'import site; print(site.getsitepackages()[0])'").strip()
-    server.run(f"echo 'from smtp_edge.features.applications.etrn import ETRN' > {packages}/own.py")
+    server.run(f"echo 'from smtp_edge.features.builtin_sinks.etrn import ETRN' > {packages}/own.py")
     section = '[[sink]]\nuse = "own:ETRN"\nwith.allow."127.0.0.1" = ["example.org"]'
     server.run(f"echo '{section}' >> /etc/smtpmesh/node.toml && smtpmesh check-config")
     check("an upgrade that lacks a sink is refused", "sink[0]" in server.run(f"! {installer} 2>&1"))

@@ -201,7 +201,7 @@ def known_texts() -> frozenset[str]:
         *(folder / "core/receive").rglob("*.py"),
         *(folder / "base/smtp").glob("*.py"),
         folder / "reply.py",
-        folder / "features/applications/xclient.py",
+        folder / "features/builtin_sinks/xclient.py",
     ]:
         nodes = ast.walk(ast.parse(path.read_text("utf-8")))
         texts |= {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}

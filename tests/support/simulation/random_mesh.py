@@ -76,9 +76,9 @@ EXTREMES = {"expiry": 0.25, "retention": 0.35, "batches": 0.4, "large": 0.3, "po
 RECORDED = range(2000, 3000)
 """These seeds have no extremes, because tests rely on the exact course of their runs."""
 BATCHES = (
-    "control.doubtful_transfers.PAGE",
+    "control.recovery.doubtful_transfers.PAGE",
     "control.queue_commands.PAGE",
-    "control.restored_queue.PAGE",
+    "control.recovery.restored_queue.PAGE",
     "core.dispatch.fetch.BATCH_MAX",
     "core.dispatch.routing.drain.BATCH_MAX",
     "core.dispatch.routing.reclassify.PAGE_COUNT",

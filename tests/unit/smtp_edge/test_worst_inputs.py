@@ -20,9 +20,9 @@ import pytest
 from smtp_edge.base.runtime.http_client import parse_retry_after
 from smtp_edge.base.smtp import report_mail
 from smtp_edge.base.smtp.subject import find_subject
-from smtp_edge.features.applications.lists import held_copy, posts, requests
-from smtp_edge.features.applications.lists.addresses import Role
-from smtp_edge.features.applications.replication import applier, table_changes
+from smtp_edge.features.builtin_sinks.lists import held_copy, posts, requests
+from smtp_edge.features.builtin_sinks.lists.addresses import Role
+from smtp_edge.features.builtin_sinks.replication import applier, table_changes
 from smtp_edge.features.canary import message as canary
 from smtp_edge.features.provider_apis import header_rule
 
@@ -86,19 +86,19 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], Iterator[bytes]]] = {
     ),
     "base/smtp/report_mail.py": (report_mail.parse_report_mail, list_messages(report_mail.READ_BYTES_MAX)),
     "base/smtp/subject.py": (find_subject, list_messages(2**20)),
-    "features/applications/lists/requests.py": (
+    "features/builtin_sinks/lists/requests.py": (
         lambda content: requests.read_commands(Role.REQUEST, "", content, ""),
         list_messages(requests.READ_BYTES_MAX),
     ),
-    "features/applications/lists/posts.py": (
+    "features/builtin_sinks/lists/posts.py": (
         lambda value: posts.read_subject({"subject": value.decode()}),
         list_values(2**20),
     ),
-    "features/applications/lists/held_copy.py": (
+    "features/builtin_sinks/lists/held_copy.py": (
         lambda post: held_copy._build_excerpt([post]),
         list_messages(8 * requests.TEXT_BYTES_MAX),
     ),
-    "features/applications/replication/table_changes.py": (read_change, list_messages(applier.SIZE_BYTES_MAX)),
+    "features/builtin_sinks/replication/table_changes.py": (read_change, list_messages(applier.SIZE_BYTES_MAX)),
     "features/canary/message.py": (canary.find_sighting, list_messages(canary.READ_BYTES_MAX)),
     "features/provider_apis/header_rule.py": (
         lambda content: header_rule.Message.split(content).find_visible(),
@@ -110,7 +110,7 @@ WITHOUT_STRANGERS = {
     "admin/client/times.py": "it parses an operator's argument",
     "base/smtp/bounded_parser.py": "its callers are tested",
     "tools/submit.py": "it builds an operator's message",
-    "features/applications/lists/notices.py": "it builds messages from checked addresses and short subjects",
+    "features/builtin_sinks/lists/notices.py": "it builds messages from checked addresses and short subjects",
     "features/notify/mailbox.py": "it builds messages from configured addresses and short titles",
     "testing/fixture/values.py": "it parses the mail that a test has sent, in the process of that test",
 }

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES
+from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import LOOPBACK, Domains, parse_network, read_fixed_networks
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters

@@ -11,7 +11,7 @@ from typing import get_args
 
 from smtp_edge.config.sections.listeners import SENDMAIL, ReceivedWord
 from smtp_edge.config.values.table_names import strip_braces
-from smtp_edge.features.applications.actions import split_action
+from smtp_edge.features.builtin_sinks.actions import split_action
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import read_fixed_networks, read_networks
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from smtp_edge.config.values.table_names import is_table_name, strip_braces
-from smtp_edge.features.applications.restrictions.dns_lists import DnsList
-from smtp_edge.features.applications.restrictions.evaluation import CODES
-from smtp_edge.features.applications.restrictions.lists import ACCESS_WORDS, DNS_LIST_WORDS, LOGIN_WORDS, WORDS
-from smtp_edge.features.applications.restrictions.policy import PolicyService
+from smtp_edge.features.builtin_sinks.restrictions.dns_lists import DnsList
+from smtp_edge.features.builtin_sinks.restrictions.evaluation import CODES
+from smtp_edge.features.builtin_sinks.restrictions.lists import ACCESS_WORDS, DNS_LIST_WORDS, LOGIN_WORDS, WORDS
+from smtp_edge.features.builtin_sinks.restrictions.policy import PolicyService
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.lists import parse_network, read_networks
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters

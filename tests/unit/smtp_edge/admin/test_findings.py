@@ -23,8 +23,8 @@ from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample
 from smtp_edge.base.monitoring.findings import CRITICAL, DNS_SUBJECT, WARNING, Cause, Finding
 from smtp_edge.cli import cli
-from smtp_edge.control.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
-from smtp_edge.control.judge import judge
+from smtp_edge.control.health.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
+from smtp_edge.control.health.judge import judge
 from smtp_edge.tools.web import sample as console
 from smtp_edge.tools.web.nodes import Nodes
 from smtp_edge.tools.web.page_data import build_page

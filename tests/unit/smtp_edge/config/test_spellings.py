@@ -25,14 +25,14 @@ from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.send.connection.addresses import FloorTable
 from smtp_edge.core.send.tls.policy import Level
 from smtp_edge.envelope import Client, Envelope, Recipient
-from smtp_edge.features.applications.aliases.sink import AliasTable
-from smtp_edge.features.applications.archive import Archive
-from smtp_edge.features.applications.etrn import ETRN
-from smtp_edge.features.applications.lists.addresses import ListDirectory
-from smtp_edge.features.applications.maildir.names import MailboxLayout
-from smtp_edge.features.applications.ratelimit import RateLimit
-from smtp_edge.features.applications.recipients import RecipientList
-from smtp_edge.features.applications.rewrite import RewriteTable
+from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
+from smtp_edge.features.builtin_sinks.archive import Archive
+from smtp_edge.features.builtin_sinks.etrn import ETRN
+from smtp_edge.features.builtin_sinks.lists.addresses import ListDirectory
+from smtp_edge.features.builtin_sinks.maildir.names import MailboxLayout
+from smtp_edge.features.builtin_sinks.ratelimit import RateLimit
+from smtp_edge.features.builtin_sinks.recipients import RecipientList
+from smtp_edge.features.builtin_sinks.rewrite import RewriteTable
 from smtp_edge.sinks.engine.rules import MessageFacts, parse_rule
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
 from tests.unit.smtp_edge.core.queue.builders import build_new

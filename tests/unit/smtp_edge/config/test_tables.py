@@ -15,9 +15,9 @@ from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.base.tables.file import watch_table
 from smtp_edge.config import tables
 from smtp_edge.config.tables import TableError, load_table
-from smtp_edge.features.applications.aliases.sink import AliasTable
-from smtp_edge.features.applications.recipients import RecipientList
-from smtp_edge.features.applications.rewrite import RewriteTable
+from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
+from smtp_edge.features.builtin_sinks.recipients import RecipientList
+from smtp_edge.features.builtin_sinks.rewrite import RewriteTable
 
 
 @pytest.mark.parametrize(

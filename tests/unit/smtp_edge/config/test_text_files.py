@@ -16,7 +16,7 @@ from smtp_edge.auth.users import Account, hash_password, read_users
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.config.text_files import TextFileError, decode_text, explain_blanks, explain_pem, read_password
-from smtp_edge.features.applications.aliases.sink import Aliases
+from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from tests.support.parts.listening import write_certificate
 
 SAVED = {

@@ -14,7 +14,7 @@ from router.waiting import NoHop, Obstacle, WaitReason
 from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.control.restored_queue import decide
+from smtp_edge.control.recovery.restored_queue import decide
 from smtp_edge.core.dispatch.settle.faults import plan_fault
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.queue.entry import Claim, DeliveryState

@@ -15,7 +15,7 @@ from smtp_edge.config.signing import complete_sinks
 from smtp_edge.node.node import Node
 from smtp_edge.setup.dkim import warn_of_providers
 from smtp_edge.sinks.testing import ask
-from tests.unit.smtp_edge.features.applications.dkim_keys import write
+from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import write
 from tests.unit.smtp_edge.node.worlds import build_world
 
 SES = {"provider": "ses"}

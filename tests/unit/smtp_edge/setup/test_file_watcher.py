@@ -21,7 +21,7 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.listeners.listener import Listener, SharedListenerOptions
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.envelope import Client
-from smtp_edge.features.applications.mtahooks import MTAHooks
+from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
 from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.sinks.api import Tables
 from tests.support.servers.certificates import DAY, NOW, Pair, issue

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from smtp_edge.cli.develop.simulate import simulate
-from smtp_edge.features.applications.webhook import WebhookAnswer
+from smtp_edge.features.builtin_sinks.webhook import WebhookAnswer
 from smtp_edge.node.world import World
 from smtp_edge.simulation import HostReply, Mesh, MeshError
 from smtp_edge.simulation.settings import QUEUE

@@ -16,8 +16,8 @@ from smtp_edge.base.storage.spool import Spool
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX, MailDataOptions, MailDataWriter
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
-from smtp_edge.features.applications.dkim import DKIM
-from smtp_edge.features.applications.milter.sink import Milter
+from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.milter.sink import Milter
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.new_body import CHUNK_BYTES
@@ -25,7 +25,7 @@ from smtp_edge.sinks.testing import ask
 from tests.e2e.dkim_verifiers import opendkim
 from tests.long_form import for_release
 from tests.support.parts.dkimpy import is_signed
-from tests.unit.smtp_edge.features.applications.dkim_keys import record_of, write
+from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import record_of, write
 
 HEADER = b"From: sue@example.org\r\nDate: Sat, 28 Feb 2026 12:00:00 +0000\r\n\r\n"
 LINE = b"A line of the invoice.\r\n"

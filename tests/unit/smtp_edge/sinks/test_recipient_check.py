@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.runtime.outside_server import ServerOut
-from smtp_edge.features.applications.aliases.sink import Aliases
-from smtp_edge.features.applications.maildir.sink import Maildir
-from smtp_edge.features.applications.rewrite import Rewrite
+from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
+from smtp_edge.features.builtin_sinks.maildir.sink import Maildir
+from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Reject, Sink
 from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import ask

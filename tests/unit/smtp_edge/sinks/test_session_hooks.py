@@ -12,7 +12,7 @@ import pytest
 
 from smtp_edge.core.receive.session.session import SmtpSession
 from smtp_edge.envelope import Client, Envelope, Original, Recipient
-from smtp_edge.features.applications.rewrite import Rewrite
+from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import (
     Accept,
     Discard,

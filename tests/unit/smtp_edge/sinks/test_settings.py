@@ -23,7 +23,7 @@ from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class, load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
 from tests.long_form import FULL
 from tests.support.parts.settings_errors import check_is_explained
-from tests.unit.smtp_edge.features.applications.page import SECTIONS
+from tests.unit.smtp_edge.features.builtin_sinks.page import SECTIONS
 
 if TYPE_CHECKING:
     from decimal import Decimal

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from smtp_edge.admin import messages as pb
 from smtp_edge.cli.mail.find_archived import _list_delivered
-from smtp_edge.features.applications.archive import envelope_fields
+from smtp_edge.features.builtin_sinks.archive import envelope_fields
 from smtp_edge.tools.archive_files import ArchivedEnvelope, ArchiveFolder, split_envelope
 
 ADDRESSES = st.text("aü'+- >:", min_size=1).map('"{}"@a.test'.format)

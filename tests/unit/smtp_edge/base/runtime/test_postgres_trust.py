@@ -14,8 +14,8 @@ import pytest
 from smtp_edge.base.runtime.postgres_trust import find_trust
 from smtp_edge.base.tables.cf_file import CfFile
 from smtp_edge.base.tables.sql import Postgresql
-from smtp_edge.features.applications import sql
-from smtp_edge.features.applications.replication import postgresql as replication
+from smtp_edge.features.builtin_sinks import sql
+from smtp_edge.features.builtin_sinks.replication import postgresql as replication
 from smtp_edge.features.postgres.connection import connect
 from tests.support.servers.certificates import issue
 from tests.support.servers.postgresql import PostgreSQL, postgresql

@@ -26,7 +26,7 @@ from smtp_edge.core.send.connection.handshake import Handshake, HandshakeRefused
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.core.send.tls.mta_sts import FetchFailed
 from smtp_edge.core.send.tls.mta_sts_fetch import HttpsFetcher
-from smtp_edge.features.applications.webhook import Webhook, WebhookRequest
+from smtp_edge.features.builtin_sinks.webhook import Webhook, WebhookRequest
 from tests.support.servers.names import Table, names
 
 LOGIN = b64encode(b"ann:MARK/#@1").decode()

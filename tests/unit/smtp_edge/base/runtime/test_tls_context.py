@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from gossip.pki.identity import IdentityError, TrustBundle
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.core.send.credential_files import CredentialFiles
-from smtp_edge.features.applications.dkim import load_key
-from smtp_edge.features.applications.mtahooks import MTAHooks
+from smtp_edge.features.builtin_sinks.dkim import load_key
+from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from tests.repository.monitoring_files import ROOT
 from tests.support.servers.certificates import issue, server_context

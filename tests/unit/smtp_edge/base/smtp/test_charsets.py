@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.charsets import decode_charset, decode_strictly
 from smtp_edge.base.smtp.subject import find_subject
-from smtp_edge.features.applications.lists import held_copy
-from smtp_edge.features.applications.lists.posts import decode_words
+from smtp_edge.features.builtin_sinks.lists import held_copy
+from smtp_edge.features.builtin_sinks.lists.posts import decode_words
 from smtp_edge.sinks.message.preview import build_preview
 
 TEXTS = [

@@ -19,7 +19,7 @@ from smtp_edge.base.smtp.conversion import PARTS_COUNT_MAX, SEVEN_BIT, Capabilit
 from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field
 from smtp_edge.base.smtp.mime_parameters import parse_media_type
 from smtp_edge.core.receive.data.repair import add_missing, read_header
-from smtp_edge.features.applications.lists.bounces import read_bounce
+from smtp_edge.features.builtin_sinks.lists.bounces import read_bounce
 
 FIELDS = ["From", "Subject", "Content-Type", "Content-Disposition"]
 SYNTAX = [*'"\\()<>@,;:=* \ta漢\0', "\r\n ", "=?", "?=", "a@b", "; a=", "x" * 1000, " " * 1000]

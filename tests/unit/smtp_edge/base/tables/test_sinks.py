@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from smtp_edge.base.tables.addresses import AddressMap
-from smtp_edge.features.applications.aliases import Aliases
-from smtp_edge.features.applications.recipients import Recipients
-from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES, Rewrite
-from smtp_edge.features.applications.transport import RETRY_S, Transport
+from smtp_edge.features.builtin_sinks.aliases import Aliases
+from smtp_edge.features.builtin_sinks.recipients import Recipients
+from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
+from smtp_edge.features.builtin_sinks.transport import RETRY_S, Transport
 from smtp_edge.sinks.api import Client, Envelope, LookupFailed, NextHop, Quarantine, Recipient, Route, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import ask, expand, route

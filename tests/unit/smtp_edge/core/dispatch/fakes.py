@@ -13,7 +13,7 @@ from router.decision import Hop, OutcomeKind
 from router.policy import RouteTable
 from smtp_edge.base.monitoring.overload import Overload
 from smtp_edge.config.settings import NodeSettings, QueueSettings, RouteSettings, Settings, SmartHostSettings
-from smtp_edge.control.stuck_mail import watch_stuck_mail
+from smtp_edge.control.health.stuck_mail import watch_stuck_mail
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.readings import add_readings

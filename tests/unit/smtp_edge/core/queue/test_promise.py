@@ -12,8 +12,8 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder, decide
-from smtp_edge.control.restored_queue import KeptMemo
-from smtp_edge.control.restored_queue import decide as decide_restored
+from smtp_edge.control.recovery.restored_queue import KeptMemo
+from smtp_edge.control.recovery.restored_queue import decide as decide_restored
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, OperatorDecision, Reclassification

@@ -18,7 +18,7 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, QueuedDelivery, Que
 from smtp_edge.core.queue.wait import Stuck, Wait
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, MailData, Original, Recipient
-from smtp_edge.features.applications.webhook import GONE, WebhookAnswer
+from smtp_edge.features.builtin_sinks.webhook import GONE, WebhookAnswer
 from smtp_edge.features.events.writer import Event, EventWriter, encode_events, list_events
 from smtp_edge.simulation.smtp.endpoint import ModelledWebhook
 from tests.waiting import LIMIT_S

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from smtp_edge.base.replies.failures import join_failure, read_failure
 from smtp_edge.base.smtp.report_mail import may_be_report, parse_report_mail
 from smtp_edge.core.queue.late_outcomes import Later
-from smtp_edge.features.applications.lists.bounces import read_bounce
+from smtp_edge.features.builtin_sinks.lists.bounces import read_bounce
 from smtp_edge.features.feedback.formats import FormatError, Json, parse_json, read_reports
 from smtp_edge.features.feedback.marks import build_mark
 from smtp_edge.features.feedback.report import FeedbackReport, Fit, is_usable, list_mailed_reports

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from router.decision import OutcomeKind
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
-from smtp_edge.features.applications.aliases.sink import Aliases
+from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain

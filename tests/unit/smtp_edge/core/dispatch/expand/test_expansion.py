@@ -19,7 +19,7 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.history_lines import ExpansionLine
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Notify, Original, Recipient
-from smtp_edge.features.applications.aliases.sink import Aliases
+from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message, ServerOut, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain

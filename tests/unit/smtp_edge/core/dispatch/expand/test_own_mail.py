@@ -14,9 +14,9 @@ from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.dsn import build_dsn, is_report
 from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult
 from smtp_edge.envelope import Envelope, Recipient
-from smtp_edge.features.applications.aliases.sink import Aliases
-from smtp_edge.features.applications.dkim import DKIM
-from smtp_edge.features.applications.rewrite import ADDRESS_CLASSES, Rewrite
+from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
+from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Expansion, LookupFailed, Mail, Message, Sink
 from smtp_edge.sinks.engine.chain import Binding
@@ -33,7 +33,7 @@ from tests.unit.smtp_edge.core.dispatch.expand.aliased_mail import (
 )
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, idle, message
 from tests.unit.smtp_edge.core.queue.builders import build_new, read_data
-from tests.unit.smtp_edge.features.applications.dkim_keys import write
+from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import write
 from tests.waiting import until
 
 NOTICE = Mail(ROOT, (Recipient(ROOT),), b"From: root@relay.test\r\n\r\ntext\r\n")

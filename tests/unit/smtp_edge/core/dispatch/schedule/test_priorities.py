@@ -22,7 +22,7 @@ from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, QueuedDelivery
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
-from smtp_edge.features.applications.header_checks import HeaderChecks
+from smtp_edge.features.builtin_sinks.header_checks import HeaderChecks
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import build_query
 from smtp_edge.sinks.engine.session_hooks import SessionHooks

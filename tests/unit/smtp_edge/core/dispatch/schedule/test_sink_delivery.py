@@ -50,10 +50,10 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         "core.dispatch.fetch.DRY_S",
         "core.dispatch.fetch.LOOKS_APART_S",
         "core.dispatch.schedule.retries.TURN_S",
-        "control.stuck_mail.CHECK_S",
+        "control.health.stuck_mail.CHECK_S",
     ):
         monkeypatch.setattr(f"smtp_edge.{name}", 0.002)
-    monkeypatch.setattr("smtp_edge.control.stuck_mail.PAUSE_FACTOR", 0)
+    monkeypatch.setattr("smtp_edge.control.health.stuck_mail.PAUSE_FACTOR", 0)
 
 
 def bench_of(directory: Path, box: Sink, *, rule: BindingRule = ALWAYS, timeout_s: float | None = None) -> Bench:
@@ -295,7 +295,7 @@ def test_messages_for_which_a_sink_raises_do_not_stop_the_others(
         return await sink_delivery.deliver(chain, "box", claim)
 
     monkeypatch.setattr(ModelledClient, "attempt", ask_sink)
-    monkeypatch.setattr("smtp_edge.control.stuck_mail.CHECK_S", 2.0)
+    monkeypatch.setattr("smtp_edge.control.health.stuck_mail.CHECK_S", 2.0)
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("box")
         mesh.relay("a", exits=["box"])

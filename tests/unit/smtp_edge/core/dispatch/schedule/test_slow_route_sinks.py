@@ -42,8 +42,8 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "core.dispatch.schedule.sweeper.SWEEP_S",
         "core.dispatch.lines.STALLED_S",
-        "control.stuck_mail.CHECK_S",
-        "control.stuck_mail.PAUSE_MAX_S",
+        "control.health.stuck_mail.CHECK_S",
+        "control.health.stuck_mail.PAUSE_MAX_S",
         "core.dispatch.fetch.DRY_S",
         "core.dispatch.fetch.LOOKS_APART_S",
     ):

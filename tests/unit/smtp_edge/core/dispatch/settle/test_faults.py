@@ -36,8 +36,8 @@ def fail(*_: object, **__: object) -> NoReturn:
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
-        "control.stuck_mail.CHECK_S",
-        "control.stuck_mail.PAUSE_MAX_S",
+        "control.health.stuck_mail.CHECK_S",
+        "control.health.stuck_mail.PAUSE_MAX_S",
         "core.dispatch.settle.commit.RETRY_S",
         "core.dispatch.fetch.DRY_S",
         "core.dispatch.fetch.LOOKS_APART_S",

@@ -12,7 +12,7 @@ import pytest
 
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.settle import joint_bounces
-from smtp_edge.features.applications.transport import Transport
+from smtp_edge.features.builtin_sinks.transport import Transport
 from tests.unit.smtp_edge.control.queue_orders import order
 from tests.unit.smtp_edge.core.dispatch.expand.aliased_mail import GONE, ROOT, alias, bench_of
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, idle, message

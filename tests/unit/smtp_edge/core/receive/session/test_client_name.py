@@ -7,7 +7,7 @@ import pytest
 
 from smtp_edge.config.settings import DnsSettings
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
-from smtp_edge.features.applications.milter.macros import known_macros
+from smtp_edge.features.builtin_sinks.milter.macros import known_macros
 from smtp_edge.sinks.api import Reject, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from tests.support.parts.listening import HOSTNAME, QUEUE, chain_of, open_listener

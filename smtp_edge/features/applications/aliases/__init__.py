@@ -1,5 +1,0 @@
-"""The `aliases` sink, which expands addresses from an alias file."""
-
-from smtp_edge.features.applications.aliases.sink import Aliases
-
-__all__ = ["Aliases"]

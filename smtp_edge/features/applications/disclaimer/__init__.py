@@ -1,5 +1,0 @@
-"""The `disclaimer` sink, which adds a footer to messages."""
-
-from smtp_edge.features.applications.disclaimer.sink import Disclaimer
-
-__all__ = ["Disclaimer"]

@@ -1,5 +1,0 @@
-"""The `maildir` sink, which delivers mail to Maildir folders."""
-
-from smtp_edge.features.applications.maildir.sink import Maildir
-
-__all__ = ["Maildir"]
