@@ -30,6 +30,7 @@ from smtp_edge.setup.new_node.new_configuration import ChosenProvider, SmartHost
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.testing.errors import LeftOutWarning
+from tests.support.simulation.constants import patch_constant
 
 MINUTE = 60
 HOUR = 3600
@@ -178,7 +179,7 @@ def open_site(*, seed=1, nodes=1, spare_limits=(), more="", is_plain=False) -> I
     """Start a site. `more` is added to its cluster.toml. One that `is_plain` has no spare and no canaries."""
     with contextlib.ExitStack() as stack:
         for name, seconds in SLOW_TIMERS_S.items():
-            stack.enter_context(mock.patch(f"smtp_edge.{name}", seconds))
+            stack.enter_context(patch_constant(name, seconds))
         stack.enter_context(
             mock.patch.object(GossipWorld, "converged", partial(GossipWorld.converged, settings=SLOW_GOSSIP))
         )

@@ -17,7 +17,6 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from unittest import mock
 
 from msgspec.structs import replace
 
@@ -25,6 +24,7 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.faults.schedule import GRAY, UNHEALED_S, USUAL
 from smtp_edge.simulation.search import Experiment, Trial
+from tests.support.simulation.constants import patch_constant
 
 DURATION_S = 20.0
 FAULTS_MIN, FAULTS_MAX, THEME_FAULTS_MAX = 3, 9, 6
@@ -335,7 +335,7 @@ class ScaledExperiment(Experiment):
     def run(self, only: Collection[int] | None = None, show: Callable[[Mesh], None] | None = None) -> Trial:
         with ExitStack() as stack:
             for name, value in self.constants.items():
-                stack.enter_context(mock.patch(f"smtp_edge.{name}", value))
+                stack.enter_context(patch_constant(name, value))
             return Experiment.run(self, only, show)
 
 
