@@ -1,6 +1,11 @@
 """The SMTP relay: its server, client, queue, plugins (sinks) and administration.
 
-`docs/architecture.md` describes the subpackages. The file `RELEASE` has the number of the last release. A build adds
+    core                      receives, queues and sends mail
+    features/builtin_sinks    virus scanning, DKIM, mailing lists and the other plugins that come with it
+    control/health            decides what `smtpmesh health` says
+    control/recovery          recovers from crashes and restored backups
+
+`docs/architecture.md` describes all subpackages. The file `RELEASE` has the number of the last release. A build adds
 the file `VERSION`, as `deploy/version.py` describes; a checkout has none, because asking git would slow every start.
 """
 
