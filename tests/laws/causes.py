@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import product
 from typing import NamedTuple
 
 from router.decision import OutcomeKind
@@ -17,7 +18,7 @@ from tests.laws import rates
 from tests.laws.attempts import Attempt
 from tests.laws.excuses import TURN_S, Late
 from tests.laws.playing import Run, find_connections_max
-from tests.laws.setups import Habit, Message, Provider, Trouble
+from tests.laws.setups import Habit, Message, Provider, Stream, Trouble
 
 NOTICED_S = 8
 """A node notices a silence after about six seconds, and looks at its waiting mail once a second."""
@@ -29,8 +30,8 @@ SUSPECTED_S = 16
 """After 15 seconds at a low rate, the next look at a message lets it try a host that refuses other mail."""
 PROBE_S = 36
 """The longest time for which a probe waits for the opening of its session."""
-PROBE_EXCESS_S = 15
-"""A dead probe explains only a smaller delay than this beyond the bound of a law."""
+EXCESS_MAX_S = 15
+"""A dead probe or a wasted test explains only a smaller delay than this beyond the bound of a law."""
 BURST_MIN = 5
 """A burst holds up other mail while so many of its messages wait."""
 LOW_RATE_MPS = 1
@@ -39,6 +40,7 @@ REFUSED_SHARE_MIN = 0.5
 """The share of a rate that a backlog must use if much of it is refused or unanswered."""
 
 REFUSED = OutcomeKind.MESSAGE_REFUSED
+SUSPENDING = (Trouble.DEFERS, Trouble.PAUSED, Trouble.UNEXPLAINED)
 UNANSWERED = (OutcomeKind.TIMEOUT, None)
 
 
@@ -80,7 +82,7 @@ def waits_behind_refused_burst(late: Late) -> bool:
 
 def waits_for_dead_probe(late: Late) -> bool:
     """Return True if the only provider of a message has recovered from a hang before MAIL, and awaits its probe."""
-    if late.excess_s >= PROBE_EXCESS_S:
+    if late.excess_s >= EXCESS_MAX_S:
         return False
     accepting = [provider.name for provider in late.providers if not provider.refuses(late.message.stream)]
     for fault in late.run.setup.faults:
@@ -88,6 +90,30 @@ def waits_for_dead_probe(late: Late) -> bool:
             later = [it.since for it in late.run.attempts if it.provider == fault.provider and it.since >= fault.until]
             until = min([*later, fault.until + PROBE_S])
             return _explains(late, lambda at, since=fault.until, until=until: since <= at < until, PROBE_S)
+    return False
+
+
+def waits_after_wasted_test(late: Late) -> bool:
+    """Return True if a recovered provider was tested only with mail that it always refuses, and another has a low rate.
+
+    The provider then stays suspended for the route of that mail.
+    """
+    run = late.run
+    stream = late.message.stream
+    route = _name_route(stream)
+    names = {name for message, name in run.names.items() if _name_route(message.stream) == route}
+    for provider, fault in product(late.providers, run.setup.faults):
+        was_suspended = fault.provider == provider.name and fault.trouble in SUSPENDING
+        has_slow_spare = any(other != provider and _has_low_rate(other) for other in late.providers)
+        if not (was_suspended and has_slow_spare) or provider.refuses(stream):
+            continue
+        tests = [it for it in run.attempts if it.provider == provider.name and it.name in names]
+        tests = [it for it in tests if it.since >= fault.until]
+        wasted = [it for _, it in _list_failures(run, provider) if it in tests]
+        since = min((it.since for it in wasted), default=math.inf)
+        until = min((it.since for it in tests if it not in wasted), default=math.inf)
+        if _explains(late, lambda at, since=since, until=until: since <= at < until, TURN_S):
+            return late.excess_s < EXCESS_MAX_S
     return False
 
 
@@ -134,6 +160,7 @@ CAUSES: dict[str, Callable[[Late], bool]] = {
     "a host leaves a burst for one domain unanswered": waits_behind_unanswered_domain,
     "one host refuses a burst, and the next has a low rate": waits_behind_refused_burst,
     "a probe stays in a dead session": waits_for_dead_probe,
+    "bad mail uses up the tests of a suspended host": waits_after_wasted_test,
 }
 """The causes of late messages. The first one that applies to a message is counted."""
 OF_UNUSED_RATES: dict[str, Callable[[Run, rates.UnusedRate], bool]] = {
@@ -165,6 +192,11 @@ def _explains(late: Late, holds: Callable[[float], bool], wait_max_s: float) -> 
     seconds = (late.message.at + second for second in range(math.ceil(late.waited_s)))
     met_s = sum(holds(at) and not _has_open(own, at) for at in seconds)
     return met_s >= late.excess_s and queued_s <= late.base_s + wait_max_s
+
+
+def _name_route(stream: Stream) -> str:
+    has_route = bool(stream.via) and stream.chooser == "route"
+    return stream.name if has_route or stream.name == "codes" else "default"
 
 
 def _has_open(attempts: list[Attempt], at: float, after_s: float = 0) -> bool:
