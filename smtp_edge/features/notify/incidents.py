@@ -437,13 +437,19 @@ class Incidents(Struct):
             incident.prolong(Grade.CRITICAL, now_s)
 
     def upgrade(self) -> None:
-        """Complete the incidents that 0.9.0 has saved. They have no needs, and some have other keys."""
+        """Complete the incidents that 0.9.0 has saved. They have no needs, and some have other keys.
+
+        0.9.0 ends trouble that is no longer seen, so each incident whose end is not told yet needs evidence.
+        """
         for key, incident in list(self.by_key.items()):
             if incident.shown_at_s:
                 continue
             last = incident.last
             incident.shown_at_s = incident.seen_at_s
-            if incident.present:
+            told = max((mark.grade for mark in incident.told.values()), default=Grade.OVER)
+            if told and not incident.spells:
+                incident.spells = {grade: Spell(0.0) for grade in Grade if Grade.OVER < grade <= told}
+            if incident.spells:
                 incident.add_needs(last, [last.subject], incident.seen_at_s)
             del self.by_key[key]
             other = self.by_key.get(last.key, incident)

@@ -162,15 +162,37 @@ def test_a_node_that_has_missed_an_incident_does_not_tell_its_end():
     assert list(incidents.list_news("chat", START_S)) == []
 
 
-def test_an_incident_that_0_9_0_has_saved_is_not_told_again_and_needs_evidence():
-    last = {"cause": "canary-late", "subject": "ses", "grade": 1, "text": "", "node": "a", "routes": []}
-    incident = {"last": last, "since_s": START_S - 99, "seen_at_s": START_S - 9, "present": 1, "ripe_at_s": 1}
-    incident |= {"spells": {"1": {"left_s": -1, "ends_at_s": START_S}}, "told": {"chat": [START_S - 30, 1, START_S]}}
-    saved = {"by_key": {"canary-late:ses": incident}, "observed_at_s": START_S - 9, "refusing": ["ses"]}
+def load_from_0_9_0(*, present, has_spell, told=Grade.WARNING, cause="canary-late"):
+    """Return the incidents of a node that 0.9.0 has saved with one warning."""
+    last = {"cause": cause, "subject": "ses", "grade": 1, "text": "", "node": "a", "routes": []}
+    incident = {"last": last, "since_s": START_S - 99, "seen_at_s": START_S - 9, "present": present, "ripe_at_s": 1}
+    incident["spells"] = {"1": {"left_s": -1, "ends_at_s": START_S}} if has_spell else {}
+    incident["told"] = {"chat": [START_S - 30, told, START_S]}
+    saved = {"by_key": {f"{cause}:ses": incident}, "observed_at_s": START_S - 9, "refusing": ["ses"]}
     incidents = msgspec.json.decode(msgspec.json.encode(saved), type=Incidents)
     incidents.upgrade()
-    late = Sighting("canary-late", "ses", Grade.WARNING, "", "a")
-    assert play([(late, 100, 200)], untested={Deed.CANARY: 1001}, incidents=incidents) == {1300: "OVER"}
+    return incidents
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["seen again", "never seen again"])
+@pytest.mark.parametrize(
+    ("present", "has_spell"), [(1, True), (0, True), (0, False)], ids=["seen", "in its quiet time", "its end is untold"]
+)
+def test_an_incident_that_0_9_0_has_saved_is_not_told_again_and_needs_evidence(present, has_spell, returns):
+    incidents = load_from_0_9_0(present=present, has_spell=has_spell)
+    spans = [(Sighting("canary-late", "ses", Grade.WARNING, "", "a"), 100, 200)] if returns else []
+    assert play(spans, untested={Deed.CANARY: 1001}, incidents=incidents) == {1300: "OVER"}
+
+
+def test_an_incident_whose_end_0_9_0_has_told_stays_over():
+    incidents = load_from_0_9_0(present=0, has_spell=False, told=Grade.OVER)
+    assert play([], untested={Deed.CANARY: 9999}, incidents=incidents) == {}
+    assert incidents.list_untested() == []
+
+
+def test_the_untold_end_of_0_9_0_is_told_at_once_if_it_needs_no_evidence():
+    incidents = load_from_0_9_0(present=0, has_spell=False, cause="throttled")
+    assert play([], incidents=incidents) == {0: "OVER"}
 
 
 def test_the_successes_of_all_nodes_count_if_they_follow_the_last_failure():
