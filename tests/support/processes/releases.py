@@ -23,6 +23,7 @@ RELEASES = (
     "d105312d",
     "9fd19d6a",
     "36adf813",
+    "10725000",
 )
 """Their commits, oldest first."""
 PACKAGES = ("gossip", "proto", "router", "smtp_edge")
