@@ -44,9 +44,14 @@ def only_seems_to_deny(words: str, status: str) -> str:
     is_plain = status in PLAIN_STATUSES or any(phrase.find(words) for phrase in (*UNKNOWN_USER, _OPTED_OUT))
     if is_plain or names_full_mailbox(words, status):
         return ""
-    if cause := next(filter(None, (phrase.find(words) for phrase in _OTHER_CAUSES)), ""):
+    if cause := find_other_cause(words):
         return f'"{cause}"'
     return f"status 5.{status}" if status in VAGUE_STATUSES and not _ADDRESSEE.find(words) else ""
+
+
+def find_other_cause(words: str) -> str:
+    """Return the words in which a reply asks for a later try, or blames the host or its rules, or an empty string."""
+    return next(filter(None, (phrase.find(words) for phrase in _OTHER_CAUSES)), "")
 
 
 def names_full_mailbox(words: str, status: str) -> bool:

@@ -5,7 +5,8 @@ The first of these that fits decides:
     1  the operator's `[[reply]]` entries, in the order of the file
     2  the entries in `table.toml`, beside this module
     3  the enhanced status code (RFC 3463), together with the stage
-    4  otherwise the reply is about `unknown`
+    4  a code that is given for a malformed address or message (`syntax_errors`)
+    5  otherwise the reply is about `unknown`
 
 A reading can be wrong. `router.refusals` corrects it by what happens to other mail.
 """
@@ -22,6 +23,7 @@ from importlib.resources import files
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_MESSAGE, About, Reading, Stage
 from smtp_edge.base.replies.denials import names_full_mailbox, only_seems_to_deny
 from smtp_edge.base.replies.phrases import Phrase, extract_words, list_mailboxes, remove_echo
+from smtp_edge.base.replies.syntax_errors import is_about_address_syntax, is_about_message_syntax
 from smtp_edge.config.sections.replies import ReplySettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.reply import TEXT_MAX, Reply
@@ -36,7 +38,8 @@ SUGGESTED_WORDS_MAX = 8
 _UNIT = r"(sec(?:ond)?|min(?:ute)?|hour|hr|day|week|month)s?\b"
 _WAIT = re.compile(rf"\b(?:again|retry|wait|resets?)(?: later)?(?: in| after| for)? (?:(\d{{1,9}}) ?|an? |one ){_UNIT}")
 _PERIOD = re.compile(
-    rf"\b(?:(?:per|an?|one|this|the|every|each|last|in|within|messages|mails|emails|recipients) |(?=\d+ ?(?:hour|hr)))"
+    r"\b(?:(?:per|an?|one|this|the|every|each|last|in|within|messages|mails|emails|recipients) "
+    r"|(?=\d+ ?(?:hour|hr))|(?=\w+ (?:limit|quota)\b))"
     rf"(?:(\d{{1,9}}) ?)?{_UNIT}"
 )
 _PERIOD_WORDS = {"hourly": 3600.0, "daily": DAY_S, "today": DAY_S, "tomorrow": DAY_S, "24h": DAY_S}
@@ -129,6 +132,12 @@ class ReplyReader:
                 return _build_reading(entry, matched, words, reply, stage, context.from_destination)
         about = _read_status(reply.code, status, stage, context.from_destination)
         matched = f"status {reply.code // 100}.{status}" if status else f"code {reply.code}"
+        if about is About.UNKNOWN and is_about_address_syntax(reply, stage, words, status):
+            about = About.RECIPIENT
+            matched = f"code {reply.code}"
+        elif about is About.UNKNOWN and is_about_message_syntax(reply, stage, words, status):
+            about = About.CONTENT
+            matched = '"transaction failed:"'
         return Reading(about, stage, reply.permanent, matched, from_destination=context.from_destination)
 
     def is_operators(self, reading: Reading) -> bool:
@@ -195,6 +204,8 @@ def _mark_objection(reading: Reading, reply: Reply, words: str) -> Reading:
     if reading.about not in (About.CONTENT, About.UNKNOWN):
         return replace(reading, is_objection=reading.about is About.SIZE)
     kinds = _list_kinds(reply, words)
+    if is_about_message_syntax(reply, reading.stage, words, _find_status(reply)) and not kinds:
+        kinds = {"form"}
     may_be_verdict = reading.about is About.CONTENT and kinds == {""}
     if "verdict" in kinds or may_be_verdict:
         return reading

@@ -61,6 +61,70 @@ def test_words_status_stage_and_hop_decide_together(line: str, stage: str, hop: 
     assert read(line, stage, hop).about == about
 
 
+@pytest.mark.parametrize("code", [501, 504, 555])
+@pytest.mark.parametrize(
+    ("text", "about"),
+    [
+        ("that will not do", "recipient"),
+        ("5.5.2 syntax error", "recipient"),
+        ("5.5.2 <pc>: Helo command rejected: give a full name", "address"),
+        ("5.5.2 Sender address rejected: give a full address", "sender"),
+        ("sender syntax error", "unknown"),
+        ("5.5.4 that will not do", "unknown"),
+        ("unsupported option", "unknown"),
+        ("RCPT TO parameters not recognized", "unknown"),
+        ("5.7.1 that will not do", "unknown"),
+        ("not now, try later", "unknown"),
+    ],
+)
+def test_a_syntax_error_at_rcpt_blames_the_recipient_unless_it_names_another_cause(code, text, about):
+    assert read(f"{code} {text}", "rcpt").about == about
+
+
+@pytest.mark.parametrize(
+    ("line", "stage"),
+    [
+        ("550 that will not do", "rcpt"),
+        ("554 that will not do", "rcpt"),
+        ("501 that will not do", "mail"),
+        ("501 that will not do", "dot"),
+        ("554 Transaction failed", "dot"),
+        ("554 Transaction failed: that will not do", "rcpt"),
+        ("554 Transaction failed: try again later", "dot"),
+    ],
+)
+def test_other_codes_and_stages_explain_nothing(line, stage):
+    assert read(line, stage).about == "unknown"
+
+
+def test_a_failed_transaction_with_a_reason_is_about_the_form():
+    reading = read("554 Transaction failed: a comma is out of place")
+    assert (reading.about, reading.names_form, reading.is_verdict) == ("content", True, False)
+    assert read("554 Transaction failed: a virus").is_verdict
+    assert read("554 Transaction failed: the account is paused").about == "account"
+
+
+@pytest.mark.parametrize(
+    ("line", "about", "is_verdict"),
+    [
+        ("550 rejected as spam: limit exceeded", "rate", False),
+        ("550 suspicious activity, you are over your quota", "rate", False),
+        ("550 content refused: you have reached your allowance", "rate", False),
+        ("550 spam score 9 exceeds the limit of 5", "content", True),
+        ("550 virus found: Heuristics.Limits.Exceeded", "content", True),
+        ("550 the subject exceeds our limit", "content", False),
+        ("550 too many recipients: limit exceeded", "size", False),
+    ],
+)
+def test_an_exceeded_limit_is_no_verdict_unless_it_is_a_filters(line, about, is_verdict):
+    reading = read(line)
+    assert (reading.about, reading.is_verdict) == (about, is_verdict)
+
+
+def test_a_dead_domain_that_may_be_blacklisted_is_about_the_recipient():
+    assert read("550 The account or domain may not exist, or is blacklisted", "rcpt").about == "recipient"
+
+
 @pytest.mark.parametrize(
     ("line", "about", "period_s", "wait_s"),
     [
@@ -68,6 +132,7 @@ def test_words_status_stage_and_hop_decide_together(line: str, stage: str, hop: 
         ("450 rate limit of 100 in 5 minutes, try again in 92 seconds", "rate", 300, 92),
         ("451 Too many messages. Retry after 2 hours", "rate", 0, 7200),
         ("550 hourly limit reached", "rate", 3600, 0),
+        ("550 rejected as spam: you have exceeded your hour limit", "rate", 3600, 0),
         ("550 5.4.5 the daily quota is used up", "account", 86400, 0),
         ("454 sending limit for 24 hours reached", "account", 86400, 0),
         ("451 no credits left", "account", 30 * 86400, 0),
