@@ -1,20 +1,24 @@
 """Converts a message to 7-bit text, ASCII addresses or shorter lines for a server that cannot take it unchanged.
 
     the next hop                                 the message is converted (`smtp.conversion`) and sent again
-    offers no 8BITMIME, SMTPUTF8 or BINARYMIME   if no other hop takes it unchanged
+    offers no 8BITMIME, SMTPUTF8 or BINARYMIME   at once, unless that harms it; then if no other hop takes it unchanged
     refuses its long lines or 8-bit text         at once, because the refusal would cause a bounce
 
-Signed mail may be converted too; the log and the message's history say which signature that breaks.
+A conversion harms a message if it breaks a signature, or turns an address in its header into mere text. The log and the
+message's history say which signature is broken.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 import structlog
 
 from router.decision import HopKind, OutcomeKind
+from smtp_edge.base.runtime.breadcrumbs import working_on
+from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.smtp.conversion import ANY_TEXT, CONVERTED_BYTES_MAX, SEVEN_BIT, convert_stuffed
 from smtp_edge.base.smtp.header_encoding import CannotConvert, convert_address
 from smtp_edge.base.storage.spool import read_whole
@@ -27,18 +31,42 @@ log = structlog.get_logger()
 
 FORMS_MAX = 2
 """Most conversions in one attempt. A next hop that lacks SMTPUTF8 may turn out to lack 8BITMIME as well."""
+LACKS_EXTENSION = (NO_EIGHT_BIT, NO_UTF8, NO_BINARY)
+"""This node's own replies for a next hop that lacks an extension which a converted message would not need."""
 _FORM_REFUSED = re.compile(
     r"\blines?\b.*\b(long|length|limit)|\b(long|length|limit).*\blines?\b|8.?bit|non-?ascii", re.I
 )
 
 
-def needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
+async def convert_and_resend(
+    target: DeliveryTarget,
+    job: DeliveryJob,
+    result: AttemptResult,
+    attempt: Callable[[DeliveryTarget, DeliveryJob], Awaitable[AttemptResult]],
+) -> AttemptResult:
+    """Return `result`, or if it calls for a conversion, the result of another `attempt` with the converted message."""
+    for _ in range(FORMS_MAX):
+        if not needs_other_form(target, result):
+            break
+        assert result.reply is not None
+        try:
+            converted = await working_on(job.queue_id, run_in_content_thread(convert_job, job, result.reply))
+        except CannotConvert as error:
+            return replace(result, reason=f"{result.reason}; {error}")
+        if converted is None:
+            break
+        job = converted
+        result = replace(await attempt(target, job), converted=job.converted)
+    return result
+
+
+def needs_other_form(target: DeliveryTarget, result: AttemptResult) -> bool:
     """Return True if the message should be converted and sent again after this result."""
     reply = result.reply
     if target.hop.kind is HopKind.PEER or result.kind is not OutcomeKind.MESSAGE_REFUSED or reply is None:
         return False
     if result.unable:
-        return job.last_resort and reply in (NO_EIGHT_BIT, NO_UTF8, NO_BINARY)
+        return reply in LACKS_EXTENSION
     any_accepted = any(answer and answer.positive for answer in result.replies)
     return reply.permanent and not any_accepted and bool(_FORM_REFUSED.search(reply.text))
 
@@ -46,18 +74,24 @@ def needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptRe
 def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
     """Return the job with its message converted so as to avoid `refusal`, or None if conversion changes nothing.
 
-    This blocks. Raises CannotConvert.
+    This blocks. Raises CannotConvert, also if the conversion would harm a message that another hop may take unchanged.
     """
     stuffed = read_whole(job.data, CONVERTED_BYTES_MAX)
     if stuffed is None:
         raise CannotConvert("the message is too large to be converted")
     server = ANY_TEXT if refusal == NO_UTF8 else SEVEN_BIT
-    conversion = convert_stuffed(stuffed, replace(server, recipients_as_text=True))
+    may_harm = job.last_resort or refusal not in LACKS_EXTENSION
+    conversion = convert_stuffed(stuffed, replace(server, recipients_as_text=may_harm))
+    if conversion.breaks and not may_harm:
+        raise CannotConvert(f"a conversion would break its {conversion.breaks[0]} signature")
     envelope = _convert_envelope(job.envelope, ascii_only=conversion.content.isascii())
     if conversion.content == stuffed and envelope == job.envelope:
         return None
-    # Event message.converted: A message was converted for a next hop that cannot take it as it is.
-    log.warning("message.converted", queue_id=job.queue_id, reason=str(refusal), breaks=list(conversion.breaks))
+    if conversion.breaks:
+        # Event message.converted: A message was converted for a next hop that cannot take it as it is.
+        log.warning("message.converted", queue_id=job.queue_id, reason=str(refusal), breaks=list(conversion.breaks))
+    else:
+        log.info("message.converted", queue_id=job.queue_id, reason=str(refusal), breaks=[])
     data = conversion.content
     header = data[: data.find(b"\r\n\r\n") + 4]
     return replace(

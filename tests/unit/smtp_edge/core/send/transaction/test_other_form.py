@@ -8,6 +8,7 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
+from structlog.testing import capture_logs
 
 from router.decision import Hop, OutcomeKind
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
@@ -68,14 +69,25 @@ async def test_odd_messages_arrive_or_are_refused_with_a_reason(keywords: tuple[
         assert set(outcomes) <= {"unchanged"}
 
 
-async def test_another_hop_is_asked_before_a_message_is_converted() -> None:
+@pytest.mark.parametrize(
+    ("field", "last_resort", "is_sent", "level"),
+    [
+        ("Subject: Grüße", False, True, "info"),
+        ("DKIM-Signature: v=1", False, False, None),
+        ("DKIM-Signature: v=1", True, True, "warning"),
+        ("To: é@b.test, ann@b.test", False, False, None),
+        ("Content-Type: multipart/signed; boundary=b", False, False, None),
+    ],
+)
+async def test_another_hop_is_asked_first_only_if_a_conversion_does_harm(field, last_resort, is_sent, level):
     client = build_patient_client()
+    job = build_job(f"{field}\r\n\r\n--b\r\n\r\nGrüße\r\n--b--\r\n".encode(), smtputf8=not field.isascii())
     async with smtp_server(Script(keywords=())) as server:
-        result = await send_and_wait(
-            client, target(server), replace(build_job("Grüße\r\n".encode()), last_resort=False)
-        )
-        assert (result.unable, server.seen.bodies) == (True, [])
+        with capture_logs() as events:
+            result = await send_and_wait(client, target(server), replace(job, last_resort=last_resort))
     await client.close()
+    assert (result.unable, len(server.seen.bodies)) == (not is_sent, is_sent)
+    assert next((event["log_level"] for event in events if event["event"] == "message.converted"), None) == level
 
 
 async def test_domains_of_the_envelope_become_a_labels() -> None:
