@@ -146,6 +146,12 @@ class Reading:
         return self.denies_relaying or (self.about is About.UNKNOWN and self.stage in (Stage.RCPT, Stage.DOT))
 
     @property
+    def may_mean_bad_mail(self) -> bool:
+        """True if a host that works may give this reply to a message that no host would take."""
+        blames_nothing_else = self.about in ABOUT_THE_MESSAGE or self.about is About.UNKNOWN
+        return self.permanent and (blames_nothing_else or self.denies_relaying)
+
+    @property
     def is_of_one_message(self) -> bool:
         """True if the reply blames the message or its sender, so that other mail may well pass."""
         return self.stage is not Stage.CONNECT and (self.about in ABOUT_THE_MESSAGE or self.about is About.SENDER)
@@ -154,6 +160,13 @@ class Reading:
     def is_verdict(self) -> bool:
         """True if a smart host refuses what the message carries, which holds for all its recipients."""
         return self.about is About.CONTENT and not (self.is_objection or self.from_destination)
+
+    @property
+    def may_be_verdict(self) -> bool:
+        """True if the host may object to what the message carries, and so also to a bounce that encloses it."""
+        gives_no_reason = self.about is About.UNKNOWN and self.stage is Stage.DOT and not self.from_destination
+        blames_content = self.about is About.CONTENT and not self.names_form
+        return self.permanent and (blames_content or gives_no_reason)
 
     @property
     def is_unexplained_objection(self) -> bool:

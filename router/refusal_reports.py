@@ -65,6 +65,11 @@ class RefusalReports:
         """Record that a hop has accepted a message, sent at the time `began`, of a class that exits have refused."""
         return self._forget_changed(self._suspensions.note_accepted(hop, class_id, mail, began, now), class_id)
 
+    def forget_singled_out(self, hop: Hop, class_id: str, sender: str, now: float) -> list[RoutingChanges]:
+        """Let other exits forget the messages that a hop has refused. Call this before `note_accepted`."""
+        ended = self._suspensions.forget_singled_out(hop, class_id, sender, now)
+        return [self._forget_changed(changes, class_id) for changes in ended]
+
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
         """Record that a smart host has accepted a message which has waited after the doubted `refusal` there."""
         return self._suspensions.note_refuted(hop, class_id, refusal, now)

@@ -66,6 +66,8 @@ class Episode:
     """Whether mail here waits for the end of the fault."""
     first_successes: dict[str, float] = field(default_factory=dict)
     """The first success during the episode of each other node that has not failed since, by node id."""
+    worked_at: float = -math.inf
+    """The last success of any other node."""
 
     def renew(self, fault: Fault) -> None:
         """Update this record of a host's fault with its latest state. A new failure makes a past fault current again.
@@ -89,6 +91,7 @@ class Episode:
 
         If this node probes the host for the fault, only the first two are possible, since a probe will show the end.
         """
+        self.worked_at = max([self.worked_at, *(word.worked_at for word in words.values())])
         successes = self._follow_successes(words)
         fault = self.fault
         if fault.is_probed:
@@ -162,6 +165,11 @@ class Evidence:
         """Return True if another node has succeeded since a fault last showed here, and had not before."""
         episode = self.episodes.get((proof, state))
         return episode is not None and episode.standing is Standing.OVER
+
+    def find_success(self, proof: Proof) -> float:
+        """Return when another node last succeeded with mail that a host refuses here, or -inf if that is unknown."""
+        episode = self.episodes.get((proof, HopState.REFUSING))
+        return episode.worked_at if episode is not None else -math.inf
 
     def stops_mail(self, fault: Fault) -> bool:
         """Return True if a fault is an outage for whose end mail waits, even if no attempt is under way."""

@@ -71,6 +71,8 @@ class OtherMail:
     """True if the host may be giving such replies to good mail (`router.health.crowd`)."""
     is_alone: bool = True
     """False if the host has refused another message or recipient too, and may be at fault itself in both cases."""
+    may_have_cap: bool = False
+    """True if the host has accepted mail that it had refused before, and has done so since it refused this message."""
 
 
 @dataclass(frozen=True, slots=True)

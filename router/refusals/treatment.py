@@ -56,6 +56,8 @@ class RefusedMessage:
     """True if the refusal is considered again after `Treatment.OBSERVE`."""
     objections: tuple[Objection, ...] = ()
     """The objections from earlier attempts, at any host."""
+    refusers: tuple[str, ...] = ()
+    """The ids of the hosts that have refused the message in earlier attempts."""
     age_s: float = 0.0
     """The time since the first node accepted the message."""
 
@@ -104,7 +106,8 @@ def choose_treatments(message: RefusedMessage, exits: Exits) -> Chosen:
     message = _weigh_accepted_recipients(message)
     if message.has_verdict:
         return Chosen(_keep_at_host(message))
-    chosen = Chosen(_look_up_within_allowance(message, exits.has_alternative, exits))
+    treatments = _look_up_within_allowance(message, exits.has_alternative, exits)
+    chosen = Chosen(treatments | _bounce_if_all_deny_relaying(message, exits))
     chosen = _ask_other_hosts(message, chosen, exits)
     return _wait_for_preferred_host(message, chosen, exits)
 
@@ -195,6 +198,18 @@ def _look_up_within_allowance(
         return treatments
     without_opinion = _look_up(replace(message, is_repeated=False), has_alternative)
     return treatments if treatments == without_opinion or exits.allow_move() else without_opinion
+
+
+def _bounce_if_all_deny_relaying(message: RefusedMessage, exits: Exits) -> Treatments:
+    """Follow the table as if no other exit existed, if this one denies relaying and all others have refused too.
+
+    Otherwise mail for a dead domain would go on to a spare host for ever, since that gets no mail to compare it with.
+    """
+    denials = [reading for reading in message.refusals if reading.denies_relaying]
+    if not denials or not {message.hop_id, *message.refusers}.issuperset(exits.list_costs()):
+        return {}
+    alone = _look_up(message, lambda _about: False)
+    return {reading: Treatment.BOUNCE for reading in denials if alone[reading] is Treatment.BOUNCE}
 
 
 def _ask_other_hosts(message: RefusedMessage, chosen: Chosen, exits: Exits) -> Chosen:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -60,6 +61,8 @@ class Route:
     """True if all connections to that node are in use."""
     waiting: int = 0
     oldest_s: float = 0.0
+    oldest_other_s: float = math.inf
+    """If some of its mail only awaits its bounce, the age of the oldest other delivery."""
     standstill_s: float = 0.0
     """The longest time for which a line of its due mail has made no progress, unless it waits for a limit."""
     standstill_reason: str = ""

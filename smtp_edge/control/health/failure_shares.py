@@ -2,6 +2,9 @@
 
 Amazon SES reviews an account at 5 % hard bounces or 0.1 % complaints, and may pause it at 10 % or 0.5 % ("Amazon SES
 Sending review process FAQs"). Each node judges the mail that has left through its own exits, by the counts for reports.
+
+A recipient that a provider has refused at once was never sent, and so is not in the provider's own count. Such typos
+are only a note, unless there are very many.
 """
 
 from __future__ import annotations
@@ -11,10 +14,10 @@ import contextlib
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from router.class_ids import MX_VIA
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
@@ -28,6 +31,8 @@ PAUSE_S = 1.0
 """The pause after reading the counts, for each quarter of an hour that had any. It bounds the cost of the readings."""
 RENEW_S = 300.0
 """While a warning is shown, the counts are read this often even if no mail fails."""
+TYPOS_SHARE_MAX = 0.1
+"""From this share on, failures are a warning wherever they were refused. So many are no typos, but a bad list."""
 SHOWN_MAX = 5
 """The most senders or accounts that are reported for each cause. Those with the most failures come first."""
 
@@ -43,6 +48,10 @@ class Threshold:
     """With a lower value, chance would raise the share of a small sender too often."""
     words: str
     reviewed_at: str
+
+    def is_reached(self, count: int, total: int) -> bool:
+        """Return True if so many failures among `total` recipients are reported."""
+        return count >= max(self.count_min, self.share_min * total) and total >= RECIPIENTS_MIN
 
 
 THRESHOLDS = (
@@ -66,7 +75,8 @@ async def watch_shares(context: Context) -> None:
                 context.problems.clear(Cause(finding.cause), finding.subject)
             shown = list(judge_shares(quarters))
             for finding in shown:
-                context.problems.show(Cause(finding.cause), finding.subject, finding.text, advice=finding.advice)
+                cause = Cause(finding.cause)
+                context.problems.show(cause, finding.subject, finding.text, level=finding.level, advice=finding.advice)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RENEW_S if shown else None):
                 await failed.wait()
@@ -80,7 +90,7 @@ def list_strained(problems: Problems) -> set[str]:
 
 
 def judge_shares(quarters: Sequence[Counts]) -> Iterator[Finding]:
-    """Yield a warning for each sender and account that is near a threshold in these counts."""
+    """Yield a finding for each sender and account that is near a threshold in these counts."""
     sums: dict[str, Counter[str]] = defaultdict(Counter)
     for counts in quarters:
         for ranking, names in counts.further.items():
@@ -90,9 +100,19 @@ def judge_shares(quarters: Sequence[Counts]) -> Iterator[Finding]:
             failures = sum((sums[name_share(share, whose)] for share in threshold.counted), Counter[str]())
             for name, count in failures.most_common(SHOWN_MAX):
                 total = _count_delivered(quarters, whose, name) + sums[name_share(Share.REFUSED, whose)][name]
-                is_near = count >= max(threshold.count_min, threshold.share_min * total) and total >= RECIPIENTS_MIN
-                if is_near and (whose, name) != (Whose.PROVIDER, MX_VIA):
-                    yield _describe(threshold, whose, name, count, total)
+                if not threshold.is_reached(count, total) or (whose, name) == (Whose.PROVIDER, MX_VIA):
+                    continue
+                finding = _describe(threshold, whose, name, count, total)
+                unsent = _count_unsent(sums, whose, name) if Share.REFUSED in threshold.counted else 0
+                is_harmful = threshold.is_reached(count - unsent, total - unsent) or count >= TYPOS_SHARE_MAX * total
+                yield finding if is_harmful else replace(finding, level=NOTE)
+
+
+def _count_unsent(sums: Mapping[str, Counter[str]], whose: Whose, name: str) -> int:
+    """Return how many recipients of a sender or an account were refused, and certainly not by an MX host."""
+    refused = sums[name_share(Share.REFUSED, whose)][name]
+    at_mx = sums[name_share(Share.REFUSED, Whose.PROVIDER)][MX_VIA] if whose is Whose.SENDER else 0
+    return max(0, refused - at_mx)
 
 
 def _count_delivered(quarters: Sequence[Counts], whose: Whose, name: str) -> int:

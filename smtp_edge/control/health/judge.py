@@ -144,7 +144,8 @@ def _judge_route(route: Route, facts: HealthInputs, bounds: Bounds) -> Iterator[
     working = _list_exits(route, {HopState.UP, HopState.OUT_OF_QUOTA})
     failed = _list_exits(route, EXIT_FAULTS)
     has_way = _has_way(route, facts.members)
-    age_level = _rate(route.oldest_s, bounds.oldest_warning_s, bounds.oldest_critical_s) if route.waiting else NOTE
+    age_s = min(route.oldest_s, route.oldest_other_s)
+    age_level = _rate(age_s, bounds.oldest_warning_s, bounds.oldest_critical_s) if route.waiting else NOTE
     if name == EVENTS_CLASS:  # events are no mail
         if route.waiting and (age_level or not has_way):
             text = f"delivery events have waited {duration(route.oldest_s)} for their endpoint"

@@ -15,6 +15,7 @@ NOTIFY chooses which events are reported, RET how much comes back (RFC 3461).
     failed, RET=FULL, at most `return_bytes_max`           the whole message, also from a spool file
     failed, no RET, not a stranger's, a small message      the whole message, since its sender may have no copy
     either of them, but REQUIRETLS or BINARYMIME           its header (RFC 8689 section 5; NUL and bare CR may not)
+    either of them, but refused for its content            its header, or the bounce would be refused too
     any other                                              its header
 
 Every server must accept a report, or the sender does not learn of the failure: it is 7-bit, without lines above 998
@@ -117,8 +118,11 @@ class Reporting:
         """Return the time of a retry, or the delivery's deadline if that is earlier, so that it bounces on time.
 
         The deliveries of a divided message are also retried when their warning or expiry is due, to share one notice.
+        So is doubted mail when it may bounce.
         """
         times = [retry_at, self.find_deadline(entry, delivery) or retry_at]
+        if (note := delivery.wait.refusal) is not None:
+            times += [time for time in note.list_ends_of_doubt() if time > at]
         if entry.other_recipients and not entry.envelope.verp:
             warning_at = entry.received_at + timedelta(seconds=self.policy.delay_notice_s)
             times += [time for time in (warning_at, entry.expires_at) if time > at]
@@ -336,4 +340,6 @@ def _returns_all(entry: QueueEntry, results: Sequence[RecipientResult]) -> bool:
     is_own_and_small = bool(envelope.sender) and not entry.stranger and entry.data.size_bytes <= UNASKED_BYTES_MAX
     is_wanted = envelope.ret == "FULL" if envelope.ret else is_own_and_small
     may_travel = not envelope.requiretls and envelope.body_type is not BodyType.BINARY_MIME
-    return is_wanted and may_travel and any(result.action is RecipientAction.FAILED for result in results)
+    has_failed = any(result.action is RecipientAction.FAILED for result in results)
+    is_unwelcome = any(result.blames_content for result in results)
+    return is_wanted and may_travel and has_failed and not is_unwelcome

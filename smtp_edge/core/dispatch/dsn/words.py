@@ -32,6 +32,10 @@ _DOUBLE = (
     "A message with an empty sender, most likely a report such as this one, could not be delivered to the recipients "
     "below. Nobody else is told: this copy is for the postmaster."
 )
+_HEADER_ONLY = (
+    "Only the header of the message is returned. Its content may be the reason for the refusal, and would get this "
+    "report refused too."
+)
 
 
 def build_subject(results: Sequence[RecipientResult], *, double: bool) -> str:
@@ -52,6 +56,8 @@ def explain(entry: QueueEntry, results: Sequence[RecipientResult], hostname: str
             lines += ["", *textwrap.wrap(text, WIDTH)]
             for result in group:
                 lines += ["", *_explain_one(result)]
+    if any(result.blames_content for result in results):
+        lines += ["", *textwrap.wrap(_HEADER_ONLY, WIDTH)]
     return lines
 
 

@@ -63,6 +63,7 @@ def describe_refused(context: Context, attempt: Attempt, *, observed: bool = Fal
         is_repeated=delivery.wait.refusal is not None and delivery.last_hop == attempt.hop.id,
         is_observed=observed,
         objections=delivery.wait.objections,
+        refusers=delivery.wait.refusers,
         age_s=waiting.compute_age_s(context.clock()),
     )
 

@@ -31,6 +31,19 @@ def test_a_share_counts_from_its_threshold_and_a_least_number(quarters, keys):
     assert [finding.key for finding in judge_shares(quarters)] == keys.split()
 
 
+@pytest.mark.parametrize(
+    ("quarters", "is_warning"),
+    [
+        ([count(475, refused=25)], False),
+        ([count(450, refused=50)], True),
+        ([count(480, "mx", refused=20)], True),
+        ([count(480, refused=5, bounced_later=20)], True),
+    ],
+)
+def test_typos_that_a_provider_refuses_at_once_are_only_a_note(quarters, is_warning):
+    assert {bool(finding.level) for finding in judge_shares(quarters)} == {is_warning}
+
+
 def test_a_sender_that_a_full_ranking_lacks_gets_the_benefit_of_the_doubt():
     busy = Counts(further={"delivered by sender": {str(number): 900 for number in range(NAMES_STORED)}})
     assert list(judge_shares([count(100, "mx", refused=20), busy])) == []

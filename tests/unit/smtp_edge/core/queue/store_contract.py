@@ -131,6 +131,14 @@ class StoreContract:
         ((stuck, _, count, example),) = await store.count_stuck()
         assert (stuck, count, example.wait) == (Stuck.SINK_FAILED, 2, failed)
 
+    async def test_refused_mail_is_told_from_the_other_mail_of_its_class(self, store: DatabaseStore) -> None:
+        first, second = (await store.put(build_new("a", "b"))).claims
+        refused = Wait(WaitReason.EXITS_REFUSE, "550 no")
+        await store.settle([build_deferral(first, 9, wait=refused), build_deferral(second, 9)])
+        received_at = first.entry.received_at
+        assert await store.list_refused(10) == [("a", received_at, refused)]
+        assert [await store.find_oldest_unrefused(name) for name in "ab"] == [None, received_at]
+
     async def test_all_that_a_delivery_remembers_is_stored(self, store: DatabaseStore) -> None:
         new = build_new()
         entry = replace(new.entry, original=Original("Sue@x.test", (("all@x.test", ("ann@x.test",)),), "node/Q1"))
