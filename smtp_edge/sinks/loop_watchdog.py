@@ -1,7 +1,7 @@
-"""Detects sinks that block the event loop, and provides threads in which sinks can do blocking work.
+"""Detects sinks that block the event loop, and ends their calls at the time limit.
 
 `steps` measures how long a coroutine runs between two waits. Most sinks answer without waiting at all, and then the
-caller need not set a timeout. `offload` has its own threads, so that sinks cannot occupy the threads of the queue.
+caller need not set a timeout.
 """
 
 from __future__ import annotations
@@ -10,32 +10,33 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from time import perf_counter
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
-from smtp_edge.base.runtime.breadcrumbs import MarkingExecutor
+from smtp_edge.sinks.threads import SinkThreads, own_threads
 
 T = TypeVar("T")
-P = ParamSpec("P")
 
 HELD_S = 0.1
 """A sink that blocks the event loop for longer than this is named in the log."""
 CLEAN_UP_S = 2.0
 """How long a call may go on after its time limit has cancelled it. A client may be waiting meanwhile."""
-THREADS_MAX = 16
-_threads = MarkingExecutor(THREADS_MAX, thread_name_prefix="sink")
 
 
 class steps(Awaitable[T]):
     """Wraps the awaitable `question`, and times how long it blocks the event loop between two waits (a step).
 
-    `on_held` is called with the duration in seconds of each step that took longer than `HELD_S`.
+    `on_held` is called with the duration in seconds of each step that took longer than `HELD_S`. During a step,
+    `offload` uses `threads`.
     """
 
     result: T
 
-    def __init__(self, question: Awaitable[T], on_held: Callable[[float], None]) -> None:
+    def __init__(
+        self, question: Awaitable[T], on_held: Callable[[float], None], threads: SinkThreads | None = None
+    ) -> None:
         self._work = question.__await__()
         self._on_held = on_held
+        self._threads = threads
         self._waited_for: Any = None
         self._last_limit: asyncio.Timeout | None = None
 
@@ -91,20 +92,14 @@ class steps(Awaitable[T]):
     def _step(self, thrown: BaseException | None) -> bool:
         """Run the awaitable up to its next wait, after raising `thrown` in it if given. Return True at its end."""
         began = perf_counter()
+        token = own_threads.set(self._threads)
         try:
             self._waited_for = next(self._work) if thrown is None else self._work.throw(thrown)
         except StopIteration as end:
             self.result = end.value
             return True
         finally:
+            own_threads.reset(token)
             if (took_s := perf_counter() - began) > HELD_S:
                 self._on_held(took_s)
         return False
-
-
-async def offload(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Run a blocking function in the thread pool that is reserved for sinks, and return its result.
-
-    If the caller is cancelled or times out, the function still runs to its end.
-    """
-    return await asyncio.get_running_loop().run_in_executor(_threads, lambda: function(*args, **kwargs))

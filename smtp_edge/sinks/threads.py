@@ -1,0 +1,54 @@
+"""Provides the threads in which sinks do blocking work.
+
+Each binding has its own, because a call that hangs keeps its thread even after its time limit. So a sink can occupy
+neither the threads of another sink nor those of the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import ParamSpec, TypeVar
+
+from smtp_edge.base.runtime.breadcrumbs import MarkingExecutor
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+THREADS_MAX = 16
+"""Most threads of one binding. Further calls wait for one, within their time limit."""
+
+
+class SinkThreads:
+    """The threads of one binding. They are started when they are needed."""
+
+    def __init__(self) -> None:
+        self._pool: MarkingExecutor | None = None
+
+    def open(self) -> MarkingExecutor:
+        """Return the thread pool, which is created at the first call."""
+        if self._pool is None:
+            self._pool = MarkingExecutor(THREADS_MAX, thread_name_prefix="sink")
+        return self._pool
+
+    def release(self) -> None:
+        """Let each thread end when its work is done, without waiting for that."""
+        if self._pool is not None:
+            self._pool.shutdown(wait=False)
+            self._pool = None
+
+
+own_threads: ContextVar[SinkThreads | None] = ContextVar("own_threads", default=None)
+"""The threads of the sink whose code is running. Tasks that the sink starts inherit them."""
+
+
+async def offload(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run a blocking function in one of the calling sink's own threads, and return its result.
+
+    If the caller is cancelled or times out, the function still runs to its end. A sink that a test calls directly uses
+    the threads of the event loop.
+    """
+    threads = own_threads.get()
+    pool = None if threads is None else threads.open()
+    return await asyncio.get_running_loop().run_in_executor(pool, lambda: function(*args, **kwargs))
