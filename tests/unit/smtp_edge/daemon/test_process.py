@@ -37,6 +37,41 @@ def test_a_stop_that_hangs_is_cut_off_and_says_where() -> None:
     assert "most recent call first" in done.stderr
 
 
+LATE_DATABASE = """
+import sys, threading
+from pathlib import Path
+from smtp_edge.config.settings import Settings
+from smtp_edge.daemon import process
+from smtp_edge.sinks.api import Sink, offload
+from smtp_edge.sinks.engine import chain
+from smtp_edge.node.errors import blame_async
+
+class Groups(Sink):
+    async def start(self):
+        if sys.argv[1] == "hangs":
+            await offload(threading.Event().wait)
+        raise ConnectionRefusedError("no database")
+
+async def serve(*_):
+    await blame_async("sink", chain.SinkChain([chain.Binding("groups", Groups())]).start())
+
+process._serve = serve
+process.time.sleep = lambda pause_s: print("pause", pause_s, flush=True)
+if sys.argv[1] == "hangs":
+    chain.START_S = process.LEFT_TASKS_S = 0.1
+sys.exit(process.run_node(Settings(), Path("node.toml")))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("database", "code"), [("refuses", 75), ("hangs", 1)])
+def test_a_sink_that_does_not_start_ends_the_node_so_that_it_is_started_again(database: str, code: int) -> None:
+    command = [sys.executable, "-c", LATE_DATABASE, database]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert "sink groups does not start" in done.stderr
+    assert (done.returncode, done.stdout) == (code, "pause 5.0\n")
+
+
 def connect_and_reset() -> socket.socket:
     """Return a TCP socket whose peer has reset the connection."""
     with socket.create_server(("127.0.0.1", 0)) as server:

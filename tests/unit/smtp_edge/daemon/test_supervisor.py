@@ -68,14 +68,15 @@ def script(code: str) -> Sequence[str]:
 
 
 @pytest.mark.slow
-def test_a_refused_first_start_ends_all_with_the_same_code() -> None:
+@pytest.mark.parametrize("code", [75, 78])
+def test_a_refused_first_start_ends_all_with_the_same_code(code: int) -> None:
     """One refuses, the other would run for ever."""
     sleeps = "import time; time.sleep(600)"
     with Signals() as signals:
         supervisor = Supervisor(
-            list_workers(2), lambda worker: script("raise SystemExit(78)" if worker.number == 2 else sleeps)
+            list_workers(2), lambda worker: script(f"raise SystemExit({code})" if worker.number == 2 else sleeps)
         )
-        assert supervisor.run(signals) == 78
+        assert supervisor.run(signals) == code
 
 
 @pytest.mark.slow
