@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, Finding
+from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.runtime.outside_server import REMEMBERED_S
 from smtp_edge.sinks.engine.chain import ACCEPT, BREAK_AFTER, QUARANTINE, TEMPFAIL, Binding
@@ -17,6 +17,8 @@ HUNG_S = 20.0
 """A sink that hangs counts as an obstacle for this long after its last failure. Only mail can test it again."""
 REFUSED_EDIT_S = 2 * 3600.0
 """How long a refused edit of a signed body is shown. Clients usually retry their message within this time."""
+SKIPPED_SIGNER_S = 24 * 3600.0
+"""How long it is shown that a sink's `Accept` has left a message unsigned."""
 EFFECTS = {
     TEMPFAIL: (CRITICAL, "clients get a temporary refusal"),
     ACCEPT: (WARNING, "mail is accepted without it"),
@@ -32,6 +34,9 @@ def find_failing_sinks(bindings: Iterable[Binding], now: float) -> Iterator[Find
         if now - binding.refused_edit.at < REFUSED_EDIT_S:  # it recurs at each retry, however much other mail passes
             text = f"sink {name} may not replace a body, so {effect}; {binding.refused_edit.reason}"
             yield Finding(Cause.PROTECTED_BODY, name, WARNING, text)
+        if now - binding.skipped_signer.at < SKIPPED_SIGNER_S:
+            text = f"sink {name} answers Accept, so {binding.skipped_signer.signer} does not sign; None lets mail go on"
+            yield Finding(Cause.SIGNER_SKIPPED, name, NOTE, text)
         if faults := dict.fromkeys(binding.sink.list_faults()):
             text = tidy_line(f"sink {name} {'; '.join(faults)}")
             yield Finding(Cause.SINK_FAILED, name, WARNING, text)

@@ -113,6 +113,7 @@ WORDS: Mapping[str, Words] = {
     Cause.SINK_FAILED: Words("a sink fails", "Fix the error that the node's log shows."),
     Cause.SINK_REFUSED: Words("a store or endpoint refuses mail", _SEE_HELD),
     Cause.PROTECTED_BODY: Words("a filter tries to change signed mail", "Let the filter only add header fields."),
+    Cause.SIGNER_SKIPPED: Words("mail leaves unsigned", "Let the sink return None instead of Accept."),
     Cause.SERVER_OUT: Words("{} does not answer", "Bring that server back. The node notices that by itself."),
     Cause.REPEATED_FAILURES: Words("mail is held after repeated failures", _SEE_HELD),
     Cause.CRASHING_MAIL: Words("a message is held because it crashes the node", _SEE_HELD),
