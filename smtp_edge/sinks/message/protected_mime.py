@@ -46,6 +46,15 @@ class Entity:
     body: Callable[[], AsyncGenerator[bytes, None]]
     """Yields the body in chunks, without stuffed dots. It may be called more than once."""
 
+    async def read(self) -> bytes:
+        """Return the whole body at once, still in its transfer encoding."""
+        return b"".join([chunk async for chunk in self.body()])
+
+    @property
+    def header(self) -> bytes:
+        """The fields with the empty line that ends them, so that a MIME parser can read `header` and the body."""
+        return join_header(self.fields)
+
 
 async def first_part(open_body: Callable[[], AsyncGenerator[bytes, None]], media_type: MediaType) -> Entity:
     """Return the first part of a multipart/signed, which its signature covers. Raises ProtectedError."""

@@ -40,9 +40,9 @@ class Signed(enum.Enum):
     STRIP = "strip"
     """Remove the signatures: unwrap S/MIME and PGP/MIME signed content, and delete DKIM and ARC header fields."""
     ANNOTATE = "annotate"
-    """Keep the signatures, and add a header field that explains why they no longer verify."""
+    """Keep the signatures as far as possible, and add a header field that explains why they no longer verify."""
     RESIGN = "resign"
-    """Sign S/MIME again with the sink's key; for DKIM, a later sink has to sign."""
+    """Remove the signatures, and sign S/MIME again with the sink's key; for DKIM, a later sink has to sign."""
 
 
 class ProtectedError(Exception):
