@@ -55,6 +55,7 @@ from smtp_edge.sinks.api import (
 )
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.delivery_answers import spread
+from smtp_edge.sinks.engine.ignored_edits import check_expand, check_originate
 from smtp_edge.sinks.engine.rules import MessageFacts, parse_rule
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.fields import split_header
@@ -274,6 +275,7 @@ async def expand(
     seen = Message(CLIENT, envelope, content, content.header.fields, key=key)
     binding = Binding(type(sink).__name__, sink, timeout_s=limit_s)
     answer = await binding.ask("expand", sink.expand(seen), Expansion)
+    check_expand(binding, seen, is_expanded=answer is not None)
     if answer is None:
         return None
     whole = b"".join([chunk async for chunk in seen.content()])
@@ -291,7 +293,9 @@ async def originate(
     content = await Content.load(_store(message))
     envelope = Envelope(sender, tuple(map(Recipient, recipients)))
     seen = Message(CLIENT, envelope, content, content.header.fields, Editing(Scratch(None), only_conversion=True))
-    await Binding(type(sink).__name__, sink).ask("originate", sink.originate(seen), ())
+    binding = Binding(type(sink).__name__, sink)
+    await binding.ask("originate", sink.originate(seen), ())
+    check_originate(binding, seen)
     return b"".join([chunk async for chunk in seen.content()])
 
 

@@ -15,6 +15,7 @@ from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import SENDMAIL
 from smtp_edge.envelope import Client, Envelope, MailData
 from smtp_edge.sinks.engine.chain import TEMPFAIL, SinkChain, SinkFailure, SinkOutage
+from smtp_edge.sinks.engine.ignored_edits import check_originate, check_own_data
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, rewrite
@@ -57,6 +58,7 @@ async def edit_originated(
         for binding, _ in chain.matching("originate", facts):
             message = Message(Client(""), envelope, content, fields, editing, stranger=stranger)
             await binding.ask("originate", binding.sink.originate(message), ())
+            check_originate(binding, message)
             fields = message.fields
             editing = message.editing or editing
         if content.data.path is None and fields is content.header.fields and editing.body is None:
@@ -98,6 +100,7 @@ async def edit_own(
             envelope = replace(
                 edited, sender="" if is_report else edited.sender, recipients=edited.recipients or envelope.recipients
             )
+            check_own_data(binding, message, is_envelope_taken=envelope == edited)
     try:
         return envelope, await edit_originated(chain, envelope, content, fields, None, stranger=stranger)
     except SinkFailure as failure:
