@@ -41,14 +41,14 @@ class SinkThreads:
 
 own_threads: ContextVar[SinkThreads | None] = ContextVar("own_threads", default=None)
 """The threads of the sink whose code is running. Tasks that the sink starts inherit them."""
+_UNBOUND = SinkThreads()
+"""The threads for code that runs outside the calls of a binding, as when a test calls a sink directly."""
 
 
 async def offload(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a blocking function in one of the calling sink's own threads, and return its result.
 
-    If the caller is cancelled or times out, the function still runs to its end. A sink that a test calls directly uses
-    the threads of the event loop.
+    If the caller is cancelled or times out, the function still runs to its end.
     """
-    threads = own_threads.get()
-    pool = None if threads is None else threads.open()
+    pool = (own_threads.get() or _UNBOUND).open()
     return await asyncio.get_running_loop().run_in_executor(pool, lambda: function(*args, **kwargs))

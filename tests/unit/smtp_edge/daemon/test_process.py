@@ -40,7 +40,7 @@ def test_a_stop_that_hangs_is_cut_off_and_says_where() -> None:
 LATE_DATABASE = """
 import sys, threading
 from pathlib import Path
-from smtp_edge.config.settings import Settings
+from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.daemon import process
 from smtp_edge.sinks.api import Sink, offload
 from smtp_edge.sinks.engine import chain
@@ -59,7 +59,7 @@ process._serve = serve
 process.time.sleep = lambda pause_s: print("pause", pause_s, flush=True)
 if sys.argv[1] == "hangs":
     chain.START_S = process.LEFT_TASKS_S = 0.1
-sys.exit(process.run_node(Settings(), Path("node.toml")))
+sys.exit(process.run_node(Settings(node=NodeSettings(name="a")), Path("node.toml")))
 """
 
 
