@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, Unstuff
@@ -33,6 +34,12 @@ class NewBody:
     data: MailData
     """The body without a header, with its dots stuffed."""
     eight_bit: bool
+
+    async def read(self) -> AsyncGenerator[bytes, None]:
+        """Yield the body in chunks, without stuffed dots."""
+        async with aclosing(read_stuffed(self.data)) as chunks:
+            async for chunk in unstuffed(chunks):
+                yield chunk
 
     def declare(self, before: BodyType, header: bytes) -> BodyType:
         """Return the BODY type to declare for a message that had the type `before` and now gets this body.

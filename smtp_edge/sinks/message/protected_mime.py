@@ -27,7 +27,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
 from smtp_edge.sinks.message.fields import Field, join_header, split_header
 from smtp_edge.sinks.message.mime import PieceKind, Walker, content_of, find_value, with_content
-from smtp_edge.sinks.message.new_body import NewBody, Scratch, read_stuffed, unstuffed
+from smtp_edge.sinks.message.new_body import NewBody, Scratch
 from smtp_edge.sinks.message.protection import ProtectedError
 
 if TYPE_CHECKING:  # it imports the library for cryptography, which is large
@@ -125,7 +125,7 @@ async def sign(
 
     async def entity() -> AsyncIterator[bytes]:
         yield header
-        async for chunk in unstuffed(read_stuffed(body.data)):
+        async for chunk in body.read():
             yield chunk
 
     plain = await scratch.keep_raw(entity())

@@ -29,10 +29,10 @@ SAMPLE_BYTES = 60
 ADVICE = "make the new body from `await message.entity()`, not from `message.body()`"
 
 
-async def find_signed_part(new: OpenBody, media_type: MediaType) -> Entity | None:
-    """Return the first part of a new body if that still has the form of the message's multipart/signed."""
+async def find_signed_part(body: OpenBody, media_type: MediaType) -> Entity | None:
+    """Return the first part of a body, or None if the body lacks the form of this multipart/signed."""
     try:
-        return await first_part(new, media_type)
+        return await first_part(body, media_type)
     except ProtectedError:
         return None
 
