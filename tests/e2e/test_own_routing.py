@@ -1,17 +1,19 @@
 """Routing by a sink's file and by a transport table at running nodes, and the tutorial of docs/sinks.md."""
 
 import contextlib
+import itertools
 import json
 import os
 import secrets
 import shlex
+import smtplib
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from smtp_edge.testing import SmtpCluster
+from smtp_edge.testing import HostReply, SmtpCluster
 from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.testing.fixture.values import Request
 from tests.support.processes.provider_faults import send
@@ -49,9 +51,9 @@ gone.example error:5.1.6 has moved
 
 @pytest.fixture
 def start(tmp_path, _smtp_cluster_launcher):
-    def start(text, *sinks):
-        (tmp_path / "cluster.toml").write_text(HOSTS + text)
-        return SmtpCluster(_smtp_cluster_launcher, Request(tmp_path / "cluster.toml", 1, sinks, "", {}, []))
+    def start(text, *sinks, hosts=HOSTS, nodes=1):
+        (tmp_path / "cluster.toml").write_text(hosts + text)
+        return SmtpCluster(_smtp_cluster_launcher, Request(tmp_path / "cluster.toml", nodes, sinks, "", {}, []))
 
     yield start
     _smtp_cluster_launcher.call("close")
@@ -70,6 +72,25 @@ def test_the_tutorial_works_as_it_stands(tmp_path):
     for text in ("names host:premium, then host:main", "relayed to smart host premium", "1 passed in"):
         assert text in done.stdout, done.stdout + done.stderr
     assert "these sinks can reach real servers: Alarms" in done.stdout
+
+
+def test_the_second_node_avoids_a_host_that_has_throttled_the_first(tmp_path, start):
+    def take(node, to):
+        send(cluster.node(node).address, to)
+        return cluster.wait_for(to).provider
+
+    (tmp_path / "learner.py").write_text(block("python", "# learner.py"))
+    hosts = HOSTS.replace('["a"]', '["a", "b"]').replace('"b.example"', '"b.example", cost = 10')
+    cluster = start('sink = [{ use = "./learner.py:Learner" }]', "Learner", hosts=hosts, nodes=2)
+    with smtplib.SMTP(*cluster.node("mx2").address) as client, pytest.raises(smtplib.SMTPRecipientsRefused):
+        client.sendmail("a@big.example.hints.invalid", "anybody@hints.invalid", b"Subject: forged\r\n\r\n")
+    assert take("mx2", "before@big.example") == "a"
+    cluster.provider("a").answer(HostReply("451 4.7.28 Try again later", recipient="first@big.example"))
+    send(cluster.node("mx1").address, "first@big.example")
+    numbers = itertools.count()  # the host would take all of this mail
+    wait_until(lambda: take("mx2", f"u{next(numbers)}@big.example") == "b", 60, "the second node avoids the host")
+    assert take("mx2", "ann@small.example") == "a"
+    assert not [mail for mail in cluster.mail if "hints" in mail.sender or not mail.sender]
 
 
 def test_a_reload_takes_new_code_and_keeps_the_old_sink_after_a_mistake(tmp_path, start):

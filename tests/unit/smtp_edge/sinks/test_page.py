@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import email.policy
 import inspect
 import subprocess
 import sys
 import types
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from smtp_edge.sinks import api, testing
+from smtp_edge.sinks.engine.chain import SinkOutage
 from smtp_edge.testing.process import SOURCE_ROOT
-from tests.unit.smtp_edge.sinks.page import PAGE, blocks
+from tests.closed_port import closed_port
+from tests.unit.smtp_edge.sinks.page import PAGE, block, blocks
 
 CODE = "\n\n".join(blocks("python"))
 
@@ -35,6 +39,44 @@ async def test_the_tests_on_the_page_pass(tmp_path: Path) -> None:
     ]
     answer = await testing.route(module.ByUser(), sender="x@staff.example.org", ranking=ranked)
     assert answer == api.Route((api.NextHop("host:a", 4.5), api.NextHop("host:b", 0.5)), weighted=True)
+
+
+def load(name: str) -> Any:
+    names: dict[str, Any] = {}
+    exec(block("python", f"class {name}("), names)
+    return names[name]
+
+
+async def test_the_footer_follows_the_decoded_text() -> None:
+    mail = b"Content-Type: text/plain; charset=latin-1\r\nContent-Transfer-Encoding: base64\r\n\r\nZ3L8bg0K\r\n"
+    result = email.message_from_bytes((await testing.ask(load("Footer")(), mail)).content, policy=email.policy.default)
+    assert result.get_content().splitlines() == ["grün", "-- ", "Example Ltd"]
+
+
+async def test_a_store_that_is_down_is_an_outage() -> None:
+    with pytest.raises(SinkOutage):
+        await testing.deliver(load("Uploads")(f"127.0.0.1:{closed_port()}"), b"Subject: x\r\n\r\n")
+
+
+@pytest.mark.parametrize(
+    ("sender", "stranger", "age_s", "is_obeyed"),
+    [
+        ("main@big.example.hints.invalid", False, 0, True),
+        ("main@big.example.hints.invalid", True, 0, False),
+        ("main@big.example.hints.invalid", False, 601, False),
+        ("main@big.example", False, 0, False),
+        ("", False, 0, False),
+    ],
+)
+async def test_the_learner_obeys_only_a_recent_hint_of_a_node(
+    tmp_path: Path, sender: str, stranger: bool, age_s: float, is_obeyed: bool
+) -> None:
+    learner = load("Learner")()
+    async with testing.running(learner, tmp_path):
+        to = (api.Recipient("node@hints.invalid"),)
+        await learner.route(api.RouteRequest("Q", sender, to, "default", 0, (), 0, stranger=stranger, age_s=age_s))
+        answer = await testing.route(learner, recipients=["ann@big.example"])
+    assert answer == (api.Avoid(("host:main",)) if is_obeyed else None)
 
 
 @pytest.mark.slow
