@@ -87,6 +87,8 @@ def test_the_second_node_avoids_a_host_that_has_throttled_the_first(tmp_path, st
     assert take("mx2", "before@big.example") == "a"
     cluster.provider("a").answer(HostReply("451 4.7.28 Try again later", recipient="first@big.example"))
     send(cluster.node("mx1").address, "first@big.example")
+    first = cluster.wait_for("first@big.example")
+    assert (first.node, first.provider) == ("mx1", "b")
     numbers = itertools.count()  # the host would take all of this mail
     wait_until(lambda: take("mx2", f"u{next(numbers)}@big.example") == "b", 60, "the second node avoids the host")
     assert take("mx2", "ann@small.example") == "a"
