@@ -1,20 +1,20 @@
 """Tells sinks about finished delivery attempts and state changes of next hops, in order and without delaying mail.
 
-One queue serves all sinks, so a slow sink delays the notifications of the others. When the queue is full, new
-notifications are counted and dropped.
+Each sink has its own queue, so that a slow one delays no other. When a queue is full, new notifications are counted and
+dropped.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 
 import structlog
 
 from smtp_edge.base.runtime.breadcrumbs import working_on
-from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome, Sink
-from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
+from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome
+from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 
 log = structlog.get_logger()
@@ -24,50 +24,77 @@ Report = DeliveryOutcome | LinkOutcome
 
 
 class Reports:
-    """A queue of `outcome` and `link` events that wait to be passed to sinks. `chain` returns the current sinks."""
+    """The `outcome` and `link` events that wait to be passed to sinks. `chain` returns the current sinks."""
 
     def __init__(self, chain: Callable[[], SinkChain]) -> None:
         self._chain = chain
-        self._waiting: asyncio.Queue[Report] = asyncio.Queue(WAITING_MAX)
+        self._waiting: dict[str, asyncio.Queue[Report]] = {}
+        self._opened = asyncio.Event()
+        """Set when a sink has got a queue, which needs a task."""
         self.dropped = 0
-        """The number of events that sinks never received because the queue was full."""
+        """The number of events that sinks never received because their queue was full."""
 
     def wanted(self, event: str) -> bool:
         """Return True if some sink handles the event, so that a notification is worth building."""
         return bool(self._chain().of(event))
 
     def tell(self, report: Report) -> None:
-        """Queue a notification for the sinks, or drop it if `WAITING_MAX` are waiting."""
-        try:
-            self._waiting.put_nowait(report)
-        except asyncio.QueueFull:
-            self.dropped += 1
-            if self.dropped % WAITING_MAX == 1:
-                # Event sink.reports_dropped: Notifications for sinks were dropped, because too many wait.
-                log.warning("sink.reports_dropped", count=self.dropped)
+        """Queue a notification for each sink whose rule selects it, unless `WAITING_MAX` wait for that sink."""
+        for binding in _select(self._chain(), report):
+            try:
+                self._open(binding.name).put_nowait(report)
+            except asyncio.QueueFull:
+                self.dropped += 1
+                if self.dropped % WAITING_MAX == 1:
+                    # Event sink.reports_dropped: Notifications for a sink were dropped, because too many wait.
+                    log.warning("sink.reports_dropped", sink=binding.name, count=self.dropped)
 
     async def run(self) -> None:
-        """Deliver notifications until cancelled."""
-        while True:
-            report = await self._waiting.get()
-            await working_on("" if isinstance(report, LinkOutcome) else report.queue_id, self._tell(report))
+        """Deliver notifications until cancelled, with one task for each sink."""
+        for binding in (*self._chain().of("outcome"), *self._chain().of("link")):
+            self._open(binding.name)
+        served: set[str] = set()
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for name in self._waiting:
+                    if name not in served:
+                        served.add(name)
+                        tasks.create_task(self._serve(name))
+                self._opened.clear()
+                await self._opened.wait()
 
-    async def _tell(self, report: Report) -> None:
+    def _open(self, name: str) -> asyncio.Queue[Report]:
+        """Return the queue of a sink. It belongs to the name, so that a reload loses no notification."""
+        if name not in self._waiting:
+            self._waiting[name] = asyncio.Queue(WAITING_MAX)
+            self._opened.set()
+        return self._waiting[name]
+
+    async def _serve(self, name: str) -> None:
+        while True:
+            report = await self._waiting[name].get()
+            await working_on("" if isinstance(report, LinkOutcome) else report.queue_id, self._tell(name, report))
+
+    async def _tell(self, name: str, report: Report) -> None:
+        """Notify a sink, unless a reload has removed it or it keeps hanging. A failure is only logged."""
         chain = self._chain()
+        binding = chain.find("link" if isinstance(report, LinkOutcome) else "outcome", name)
+        if binding is None or not binding.breaker.permits(asyncio.get_running_loop().time()):
+            return
         chain.acquire()
         try:
-            if isinstance(report, LinkOutcome):
-                await _ask(chain, "link", MessageFacts(), lambda sink: sink.link(report))
-            else:
-                facts = MessageFacts(None, report.sender, report.recipients)
-                await _ask(chain, "outcome", facts, lambda sink: sink.outcome(report))
+            with suppress(SinkFailure):
+                if isinstance(report, LinkOutcome):
+                    await binding.ask("link", binding.sink.link(report), ())
+                else:
+                    await binding.ask("outcome", binding.sink.outcome(report), ())
         finally:
             chain.release()
 
 
-async def _ask(chain: SinkChain, event: str, facts: MessageFacts, question: Callable[[Sink], Awaitable[None]]) -> None:
-    """Notify each sink of `event` whose rule matches, except those that keep failing. Failures are only logged."""
-    for binding, _ in chain.matching(event, lambda: facts):
-        if binding.breaker.permits(asyncio.get_running_loop().time()):
-            with suppress(SinkFailure):  # it has been logged
-                await binding.ask(event, question(binding.sink), ())
+def _select(chain: SinkChain, report: Report) -> list[Binding]:
+    """Return the sinks that handle a notification, and whose rules match it."""
+    if isinstance(report, LinkOutcome):
+        return [binding for binding, _ in chain.matching("link", MessageFacts)]
+    facts = MessageFacts(None, report.sender, report.recipients)
+    return [binding for binding, _ in chain.matching("outcome", lambda: facts)]

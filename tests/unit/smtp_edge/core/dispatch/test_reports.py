@@ -77,6 +77,20 @@ async def test_a_listener_that_stands_still_delays_no_mail_and_loses_what_is_too
         await until(lambda: len(listener.heard) == 3)
 
 
+async def test_a_listener_that_stands_still_delays_no_other(tmp_path: Path) -> None:
+    slow = Listener()
+    slow.gate.clear()
+    quick = Listener()
+    async with bench_of(tmp_path, slow) as bench:
+        await bench.acceptor.accept(message("ann@example.org"))
+        await until(lambda: bench.counters.relayed == 1)
+        bench.configuration.sinks = SinkChain([*bench.configuration.sinks.bindings, Binding("quick", quick)])
+        await bench.acceptor.accept(message("bob@example.org"))
+        await until(lambda: len(quick.heard) == 1)
+        slow.gate.set()
+        await until(lambda: len(slow.heard) == 2)
+
+
 async def test_link_changes_are_reported_to_sinks(tmp_path: Path) -> None:
     listener = Listener()
     async with bench_of(tmp_path, listener) as bench:
