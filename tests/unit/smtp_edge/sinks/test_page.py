@@ -50,7 +50,7 @@ def load(name: str) -> Any:
 async def test_the_footer_follows_the_decoded_text() -> None:
     mail = b"Content-Type: text/plain; charset=latin-1\r\nContent-Transfer-Encoding: base64\r\n\r\nZ3L8bg0K\r\n"
     result = email.message_from_bytes((await testing.ask(load("Footer")(), mail)).content, policy=email.policy.default)
-    assert result.get_content().splitlines() == ["grün", "-- ", "Example Ltd"]
+    assert result.get_content().splitlines() == ["grün", "", "-- ", "Example Ltd"]
 
 
 async def test_a_store_that_is_down_is_an_outage() -> None:
