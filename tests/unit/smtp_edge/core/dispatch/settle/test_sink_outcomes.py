@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from router.decision import OutcomeKind
+from router.decision import OutcomeKind, Pick, Rule
 from router.reading import Stage
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.schedule.attempts import Attempts
@@ -18,7 +18,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.sinks.api import DeliveryOutcome, NextHop, Route, RouteRequest, Sink
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, message
+from tests.unit.smtp_edge.core.dispatch.fakes import OK, Bench, Ordered, accepted, message, refused
 from tests.waiting import until
 
 ANN = "ann@example.org"
@@ -144,3 +144,33 @@ async def test_each_part_of_a_message_is_heard(tmp_path: Path, attempted: Pairs,
         await bench.acceptor.accept(replace(message(ANN, BOB), stranger=case == "stranger"))
         await until(lambda: sum(outcome.state == "relayed" for outcome in listener.heard) == 2)
         assert listener.count_pairs() == attempted
+
+
+async def test_a_failure_at_mx_hosts_is_heard_if_a_sink_then_divides_the_recipients(tmp_path: Path) -> None:
+    class Dividing(Listener):
+        routes_each_recipient = True
+
+        async def route(self, delivery: RouteRequest) -> Route:
+            if bench.client.attempts:
+                return Route((NextHop("host:a" if delivery.recipients[0].address == ANN else "host:b"),))
+            return Route((NextHop("mx:example.org"),))
+
+    listener = Dividing()
+    async with build_bench(tmp_path, listener) as bench:
+        bench.client.answer = lambda hop, job: refused(hop, job) if hop.startswith("mx:") else accepted(hop, job)
+        await bench.acceptor.accept(message(ANN, BOB))
+        await until(lambda: sum(outcome.state == "relayed" for outcome in listener.heard) == 2)
+    assert [(outcome.hop, outcome.goes_on) for outcome in listener.heard[:-2]] == [("mx:example.org", True)]
+
+
+async def test_a_peer_that_defers_mail_before_its_time_is_heard(tmp_path: Path) -> None:
+    listener = Listener("host:a")
+    async with build_bench(tmp_path, listener) as bench:
+        bench.client.answer = lambda *_: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (LATER,), LATER, stage=Stage.RCPT)
+        await bench.acceptor.accept(message(ANN))
+        await until(lambda: bench.counters.deferred == 1)
+        listener.hops = ("peer:b",)
+        bench.observer.pick_named = lambda waiting, _count: Pick(waiting.named[0], Rule.NAMED)
+        bench.dispatcher.submit_early(await bench.store.claim_early("default", 1, bench.context.clock()))
+        await until(lambda: len(listener.heard) == 2)
+    assert [(outcome.hop, outcome.goes_on) for outcome in listener.heard] == [("host:a", False), ("peer:b", False)]
