@@ -334,7 +334,7 @@ def test_a_body_that_is_signed_is_replaced_by_choice_alone(folder: Path, rspamd:
         wait_until(lambda: len(keeper.messages) == 1, 20, "the new body")
         (kept,) = keeper.messages
         assert kept.body.startswith(b"please rewritten by a filter\r\n")
-        assert kept.data.count(b"DKIM-Signature: ") == (2 if signed == "annotate" else 1) + (signed == "resign")
+        assert kept.data.count(b"DKIM-Signature: ") == (2 if signed == "annotate" else 1)
         assert (b"X-smtpmesh-Modified: body changed by a filter; signed before: DKIM" in kept.data) is (
             signed == "annotate"
         )
