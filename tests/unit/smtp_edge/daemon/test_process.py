@@ -64,7 +64,7 @@ sys.exit(process.run_node(Settings(node=NodeSettings(name="a")), Path("node.toml
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("database", "code"), [("refuses", 75), ("hangs", 1)])
+@pytest.mark.parametrize(("database", "code"), [("refuses", 75), ("hangs", 75)])
 def test_a_sink_that_does_not_start_ends_the_node_so_that_it_is_started_again(database: str, code: int) -> None:
     command = [sys.executable, "-c", LATE_DATABASE, database]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
