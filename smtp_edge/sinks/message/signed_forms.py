@@ -58,8 +58,10 @@ async def check_opened(old: OpenBody, new: OpenBody, *, may_stay: bool) -> bool:
     raise ProtectedError(f"the body is an S/MIME object with the text inside: {ADVICE}")
 
 
-async def replace_first_part(old: OpenBody, media_type: MediaType, new: OpenBody) -> AsyncIterator[bytes]:
-    """Yield the multipart `old` with `new` as the body of its first part."""
+async def replace_first_part(
+    old: OpenBody, media_type: MediaType, new: OpenBody, header: bytes | None = None
+) -> AsyncIterator[bytes]:
+    """Yield the multipart `old` with `new` as the body of its first part, and with that part's `header` if given."""
     walker = Walker(media_type, depth_max=1)
     parts_count = 0
     async with aclosing(old()) as chunks:
@@ -69,11 +71,12 @@ async def replace_first_part(old: OpenBody, media_type: MediaType, new: OpenBody
             is_over = chunk is None
             for piece in walker.finish() if chunk is None else walker.feed(chunk):
                 parts_count += piece.kind is PieceKind.HEAD
-                if parts_count != 1 or piece.kind is not PieceKind.BODY:
-                    yield piece.raw
                 if parts_count == 1 and piece.kind is PieceKind.HEAD:
+                    yield header or piece.raw
                     async for text in new():
                         yield text
+                elif parts_count != 1 or piece.kind is not PieceKind.BODY:
+                    yield piece.raw
 
 
 async def _contains(body: OpenBody, sample: bytes) -> bool:

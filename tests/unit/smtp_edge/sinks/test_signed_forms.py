@@ -80,6 +80,16 @@ async def test_the_new_text_is_readable_or_the_edit_is_refused(
         assert (authority.verify(result) is not None) is (signed is Signed.RESIGN)
 
 
+async def test_annotate_keeps_the_signature_beside_content_of_a_new_type() -> None:
+    class Retyping(Sink):
+        async def data(self, message: Message) -> None:
+            await message.replace_body(b"<p>new</p>", content={"Content-Type": "text/html"}, signed=Signed.ANNOTATE)
+
+    text, signature = email.message_from_bytes((await ask(Retyping(), PGP)).content).get_payload()
+    assert (text.get_content_type(), text.get_payload().strip()) == ("text/html", "<p>new</p>")
+    assert signature.get_content_type() == "application/pgp-signature"
+
+
 @pytest.mark.peer("openssl")
 async def test_a_body_that_was_made_from_encrypted_text_is_refused(authority: Authority) -> None:
     mail = authority.encrypt(b"Content-Type: text/plain\r\n\r\nold text\r\n", "relay")
