@@ -53,6 +53,18 @@ async def test_the_footer_follows_the_decoded_text() -> None:
     assert result.get_content().splitlines() == ["grün", "", "-- ", "Example Ltd"]
 
 
+@pytest.mark.parametrize(
+    "mail",
+    [
+        b"Content-Disposition: attachment; filename=a.csv\r\n\r\n1,2\r\n",
+        b"Content-Type: text/plain; charset=utf-16le\r\nContent-Transfer-Encoding: base64\r\n\r\naABpAA==\r\n",
+        b"Content-Type: multipart/signed; protocol=application/pgp-signature; boundary=b\r\n\r\nno parts\r\n",
+    ],
+)
+async def test_the_footer_leaves_alone_what_it_would_damage(mail: bytes) -> None:
+    assert (await testing.ask(load("Footer")(), mail)).content == mail
+
+
 async def test_a_store_that_is_down_is_an_outage() -> None:
     with pytest.raises(SinkOutage):
         await testing.deliver(load("Uploads")(f"127.0.0.1:{closed_port()}"), b"Subject: x\r\n\r\n")
