@@ -27,7 +27,7 @@ from smtp_edge.envelope import MailData
 from smtp_edge.sinks.message.cms import read_signed_content
 from smtp_edge.sinks.message.fields import Field, join_header, split_header
 from smtp_edge.sinks.message.mime import PieceKind, Walker, content_of, find_value, with_content
-from smtp_edge.sinks.message.new_body import NewBody, Scratch, read_stuffed, unstuffed
+from smtp_edge.sinks.message.new_body import NewBody, Scratch
 from smtp_edge.sinks.message.protection import ProtectedError
 
 if TYPE_CHECKING:  # it imports the library for cryptography, which is large
@@ -45,6 +45,15 @@ class Entity:
     fields: tuple[Field, ...]
     body: Callable[[], AsyncGenerator[bytes, None]]
     """Yields the body in chunks, without stuffed dots. It may be called more than once."""
+
+    async def read(self) -> bytes:
+        """Return the whole body at once, still in its transfer encoding."""
+        return b"".join([chunk async for chunk in self.body()])
+
+    @property
+    def header(self) -> bytes:
+        """The fields with the empty line that ends them, so that a MIME parser can read `header` and the body."""
+        return join_header(self.fields)
 
 
 async def first_part(open_body: Callable[[], AsyncGenerator[bytes, None]], media_type: MediaType) -> Entity:
@@ -116,7 +125,7 @@ async def sign(
 
     async def entity() -> AsyncIterator[bytes]:
         yield header
-        async for chunk in unstuffed(read_stuffed(body.data)):
+        async for chunk in body.read():
             yield chunk
 
     plain = await scratch.keep_raw(entity())
