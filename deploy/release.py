@@ -202,9 +202,9 @@ def bootstrap(target: Path, *packages: str) -> None:
     run("mmdebstrap", "--quiet", "--variant=minbase", f"--include={included}", suite, target)
 
 
-def download_packages(folder: Path, *locks: Path) -> None:
-    """Download the packages of lock files for Debian's Python, and the tools that build those without wheels."""
-    run("/usr/bin/python3", "-m", "venv", folder / "venv")
+def download_packages(folder: Path, *locks: Path, python: str | Path = "/usr/bin/python3") -> None:
+    """Download the packages of lock files for a Python, and the tools that build those without wheels."""
+    run(python, "-m", "venv", folder / "venv")
     download = [folder / "venv/bin/pip", "download", "-qq", "--dest", folder]
     for lock in locks:
         run(*download, "--require-hashes", "--no-deps", "-r", lock)

@@ -4,7 +4,7 @@
 
     wheel, git   pip installs from the wheel or a git URL; then a message, the console's charts and `docs` are tried
     debian       the packages under systemd: install, remove and install, purge, and an upgrade from the last release;
-                 and deploy/install.py in their place
+                 and deploy/install.py in their place, also after its Python has been replaced
     image        one container without a file, and its health check
     compose      deploy/compose/compose.yaml, with a smart host that stops
     chart        the Helm chart, with `bench chart`
@@ -36,6 +36,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from deploy import release
 from deploy.release import PARTS, Build
+from deploy.tasks import programs
 from deploy.version import ROOT
 from tests.bench.lab import kubernetes
 from tests.bench.lab.kubernetes import WAIT_S, TrialError, run, wait_for
@@ -48,13 +49,15 @@ PODMAN = ("podman", "runc", "iptables")
 PROGRAMS = {
     "wheel": ("chromium",),
     "git": ("chromium",),
-    "debian": ("mmdebstrap", "systemd-nspawn", "strip"),
+    "debian": ("mmdebstrap", "systemd-nspawn", "strip", "micromamba"),
     "image": PODMAN,
     "compose": (*PODMAN, "podman-compose", "/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns"),
     "chart": (),
 }
 SYSTEM = ("systemd", "systemd-sysv", "dbus", "python3-venv", "procps", "iproute2")
 """The packages of the machine on which ours are installed."""
+NEXT_PYTHON = "next-python"
+"""The folder in the cache with a newer Python than Debian's. A commit's libraries for it are in its own folder."""
 CONTAINERS_CONF = """[containers]
 default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
 [engine]
@@ -225,6 +228,9 @@ def try_debian(build: Build) -> None:
         check("the installer refuses beside the package", "Debian package" in server.run(f"! {installer} 2>&1"))
     with boot(build) as server:
         try_installer(server, installer)
+    with boot(build) as server:
+        server.run(installer)
+        try_next_python(server, source, "/mnt" / (build.folder / NEXT_PYTHON).relative_to(build.cache))
 
 
 def try_installer(server: Server, installer: str) -> None:
@@ -250,6 +256,25 @@ def try_installer(server: Server, installer: str) -> None:
     server.run(" && ".join(section.partition("```sh\n")[2].partition("\n```")[0].splitlines()))
     left = server.run("pgrep -a smtpmesh; getent passwd smtpmesh; find /etc /opt /usr /var -name 'smtpmesh*'")
     check(f"the manual's commands remove everything{left}", not left)
+
+
+def try_next_python(server: Server, source: Path, wheels: Path) -> None:
+    """Replace the Python of a service that has waiting mail, as a new release of Linux does, and install again."""
+    server.create_node()
+    server.run("apt-get purge -y -qq 'python3*' 'libpython3*' && ! test -e /usr/bin/python3")
+    server.run("! systemctl restart smtpmesh")
+    check("without its Python, the service cannot start", not is_listening(25))
+    server.run(f"cp -a /mnt/{NEXT_PYTHON} /opt/python")
+    server.run(f"PIP_NO_INDEX=1 PIP_FIND_LINKS={wheels} /opt/python/bin/python3 {source}/deploy/install.py")
+    section = (ROOT / "docs/upgrade.md").read_text("utf-8").partition("## Upgrade the operating system")[2]
+    _installer, *commands = section.partition("```sh\n")[2].partition("```")[0].strip().splitlines()
+    server.run(" && ".join(commands))
+    version = server.run(f"/proc/{server.show('MainPID')}/exe --version").strip()
+    check(f"the installer repairs it with {version}, and its mail is there", server.count_waiting() == 2)
+    wait_for("the authority", lambda: is_listening(7900))
+    submit(25)
+    receive(3)
+    check("it takes new mail, and delivers that and what was waiting", True)
 
 
 def try_units(server: Server) -> None:
@@ -320,6 +345,7 @@ def try_sendmail(server: Server, packages: Path) -> None:
 def prepare_debian(build: Build) -> None:
     """Put a root with systemd and venv, the libraries, and the packages of the last release into the cache."""
     build.provide_wheels()
+    prepare_next_python(build)
     if not (build.cache / "server-root").exists():
         with release.completing(build.cache / "server-root") as root:
             release.bootstrap(root, *SYSTEM)
@@ -327,6 +353,18 @@ def prepare_debian(build: Build) -> None:
         with release.completing(build.cache / RELEASES[-1]) as folder, tempfile.TemporaryDirectory() as source:
             release.clone_commit(RELEASES[-1], Path(source))
             release.run("env", "DPKG_DEB_COMPRESSOR_LEVEL=0", f"{source}/deploy/debian/build.sh", folder=folder)
+
+
+def prepare_next_python(build: Build) -> None:
+    """Put the newest Python, and the libraries for it, into the cache."""
+    if not (build.cache / NEXT_PYTHON).exists():
+        python = programs.install_newest_python() or sys.exit("micromamba cannot install a newer Python")
+        with release.completing(build.cache / NEXT_PYTHON) as folder:
+            shutil.copytree(Path(python).parents[1], folder, symlinks=True, dirs_exist_ok=True)
+    if not (build.folder / NEXT_PYTHON).exists():
+        locks = [build.provide("source") / f"deploy/requirements{name}.lock" for name in ("", "-build")]
+        with release.completing(build.folder / NEXT_PYTHON) as folder:
+            release.download_packages(folder, *locks, python=build.cache / NEXT_PYTHON / "bin/python3")
 
 
 # -- containers --------------------------------------------------------------------------------------------------------
