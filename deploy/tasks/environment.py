@@ -1,6 +1,9 @@
-"""Creates .venv, and keeps it up to date with the lock files and the checkout."""
+"""Creates .venv, and keeps it up to date with the lock files, the checkout and the Python that runs `deploy/run.py`.
 
-import glob
+Another version of Python always gets a new .venv. Another build of the same version gets one only if packages must be
+installed, because both builds can run a complete one.
+"""
+
 import hashlib
 import os
 import re
@@ -8,8 +11,10 @@ import runpy
 import shutil
 import subprocess
 import sys
+import sysconfig
 import time
 import tomllib
+from pathlib import Path
 
 from deploy.tasks import debian, shell
 from deploy.tasks.shell import PYTHON, ROOT, VENV, fail, say
@@ -17,6 +22,8 @@ from deploy.tasks.shell import PYTHON, ROOT, VENV, fail, say
 RUN_LOCK = os.path.join(ROOT, "deploy", "requirements.lock")
 DEV_LOCK = os.path.join(ROOT, "deploy", "requirements-dev.lock")
 SITE_LOCK = os.path.join(ROOT, "deploy", "requirements-site.lock")
+SITE = sysconfig.get_path("purelib", "venv", {"base": VENV})
+"""The folder of .venv in which this version of Python keeps packages."""
 NO_COMPILE = "--no-compile"
 """The tests import a small part of their libraries, and compiling all of them takes longer than installing them."""
 SOURCES = ("authres", "dkimpy", "pyspf")
@@ -33,7 +40,7 @@ sys.exit(main())
 def prepare(locks: list[str]) -> None:
     """Make .venv hold the packages of these lock files, and the checkout."""
     wanted = {lock: stamp_of(lock) for lock in locks}
-    if not os.path.exists(PYTHON) or any(shell.read(stamp_path(lock)) != stamp for lock, stamp in wanted.items()):
+    if not has_this_version() or any(shell.read(stamp_path(lock)) != stamp for lock, stamp in wanted.items()):
         install_locks(wanted)
     add_checkout()
 
@@ -56,12 +63,25 @@ def install_locks(stamps: dict[str, str]) -> None:
     say(f"set up in {time.monotonic() - began:.0f} s")
 
 
-def is_usable(uv: str | None) -> bool:
-    """Return True if .venv has an interpreter and an installer, and was made for this folder."""
-    if not os.path.exists(PYTHON) or not (uv or has_pip()):
+def has_this_version() -> bool:
+    """Return True if .venv was made for this version of Python, and its interpreter still is of that version.
+
+    That interpreter is a link, which may lead to another version or to nothing after an upgrade of the system.
+    """
+    if not os.path.isdir(SITE) or not os.path.exists(PYTHON):
         return False
-    noted = glob.glob(os.path.join(VENV, "lib", "python*", "site-packages", "smtpmesh.pth"))
-    return all(shell.read(path).splitlines()[:1] == [ROOT] for path in noted)
+    program = "import sysconfig; print(sysconfig.get_path('purelib', 'venv'))"
+    done = subprocess.run([PYTHON, "-I", "-c", program], capture_output=True, check=False)
+    return os.path.realpath(os.fsdecode(done.stdout.strip())) == os.path.realpath(SITE)
+
+
+def is_usable(uv: str | None) -> bool:
+    """Return True if .venv has an installer, and was made for this folder and with this Python or its substitute."""
+    if not has_this_version() or not (uv or has_pip()):
+        return False
+    if os.path.realpath(PYTHON) not in map(os.path.realpath, (sys.executable, choose_python())):
+        return False
+    return shell.read(os.path.join(SITE, "smtpmesh.pth")).splitlines()[:1] in ([], [ROOT])
 
 
 def has_pip() -> bool:
@@ -72,11 +92,17 @@ def has_pip() -> bool:
 
 def make_environment(uv: str | None) -> None:
     """Create an empty .venv; where Python lacks ensurepip, install Debian's package, or name it."""
-    if os.path.realpath(sys.prefix) == os.path.realpath(VENV):
+    if Path(sys.prefix).resolve().is_relative_to(Path(VENV).resolve()):
         sys.exit(fail(".venv is out of date; run this with the system's python3 instead of the one in .venv"))
-    if os.path.isdir(VENV):
-        shutil.rmtree(VENV)
     python = choose_python()
+    if python != sys.executable:
+        say(f"using {python}, because {sys.executable} was built without optimisation")
+    if os.path.exists(VENV):
+        say(f"replacing {VENV} with one for {python}")
+    if os.path.islink(VENV):  # its target may be that of another checkout
+        os.unlink(VENV)
+    elif os.path.isdir(VENV):
+        shutil.rmtree(VENV)
     if uv:
         shell.run([uv, "venv", "--quiet", "--python", python, VENV])
         return
@@ -95,7 +121,6 @@ def choose_python() -> str:
         return sys.executable
     if subprocess.call([system, "-c", "import ensurepip"], stderr=subprocess.DEVNULL):
         return sys.executable
-    say(f"using {system}, because {sys.executable} was built without optimisation")
     return system
 
 
@@ -106,7 +131,6 @@ def pip_install() -> list[str]:
 
 def add_checkout() -> None:
     """Install the checkout in place, with its command and its pytest plugin, as `pip install --editable` would."""
-    (site,) = glob.glob(os.path.join(VENV, "lib", "python*", "site-packages"))
     groups = tomllib.loads(shell.read(os.path.join(ROOT, "pyproject.toml")))["project"]["entry-points"]
     entry_points = [
         f"[{group}]\n{name} = {target}\n" for group, entries in groups.items() for name, target in entries.items()
@@ -120,7 +144,7 @@ def add_checkout() -> None:
     record = "smtpmesh.dist-info/RECORD"  # lets pip replace this installation
     files[record] = "".join(f"{name},,\n" for name in [*files, record])
     for name, text in files.items():
-        shell.write(os.path.join(site, name), text)
+        shell.write(os.path.join(SITE, name), text)
     shell.write(shell.tool("smtpmesh"), CONSOLE_SCRIPT.format(python=PYTHON))
     os.chmod(shell.tool("smtpmesh"), 0o755)
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from typing import IO
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
-VENV = os.environ.pop("SMTPMESH_VENV", os.path.join(ROOT, ".venv"))
-"""`test --newest` sets the variable. It is removed, so that tests which run `deploy/run.py` use .venv."""
+VENV = os.path.join(ROOT, os.environ.get("SMTPMESH_VENV") or ".venv")
+"""`test --newest` sets the variable. Tests that run `deploy/run.py` inherit it, because their Python needs that one."""
 PYTHON = os.path.join(VENV, "bin", "python")
 INTERRUPTED = 130
 """The exit code after Ctrl-C."""
