@@ -19,10 +19,22 @@ NO_AUTHOR_OF_NOTICES = (
 M365_PASSWORD = (
     "Microsoft 365 refuses passwords unless its administrator has switched them on; see `smtpmesh docs oauth`"
 )
+MAIL_MANAGER_USER = "inp-"
+"""Begins the user names of SES's Mail Manager (docs.aws.amazon.com/ses/latest/dg/eb-ingress-auth.html)."""
+MAIL_MANAGER = (
+    "this user belongs to Mail Manager, and works only at the host of its ingress endpoint; "
+    "set `host` to that, or create IAM credentials for the SES SMTP interface"
+)
+SES_WITHOUT_SMTP = (
+    *("af-south-1", "ap-south-2", "ap-southeast-3", "ap-southeast-5", "ca-west-1"),
+    *("eu-central-2", "eu-south-1", "il-central-1", "me-central-1", "me-south-1"),
+)
+"""The regions in which SES has only its API (docs.aws.amazon.com/general/latest/gr/ses.html). Amazon may add servers,
+so this causes only a warning."""
 
 
 def find_warnings(settings: Settings) -> Iterator[str]:
-    """Yield a warning for a missing preset, login or sender of bounces, and for a login that is refused by default."""
+    """Yield a warning for a missing preset, login or sender of bounces, and for a login that is likely to fail."""
     for host in settings.smart_host:
         if host.elsewhere:
             continue
@@ -47,6 +59,17 @@ def _list_faults(host: SmartHostSettings) -> Iterator[str]:
         yield f"{host.provider} needs a login; set `user`, and `password_file` or `oauth`"
     if host.password_file is not None and find_provider(host) is PROVIDERS["m365"]:
         yield M365_PASSWORD
+    if recognise_host(host.host) == "ses":
+        yield from _list_ses_faults(host)
+
+
+def _list_ses_faults(host: SmartHostSettings) -> Iterator[str]:
+    """Say why a login cannot work at a host of the form email-smtp.REGION.amazonaws.com."""
+    region = host.host.lower().split(".")[1]
+    if host.user.startswith(MAIL_MANAGER_USER):
+        yield MAIL_MANAGER
+    elif region in SES_WITHOUT_SMTP:
+        yield f"SES has no SMTP server in {region}; use another region, or the API (`smtpmesh docs provider-apis`)"
 
 
 def _suggest_preset(host: SmartHostSettings) -> Iterator[str]:

@@ -74,6 +74,23 @@ def test_a_preset_asks_for_a_login_and_knows_a_fixed_user(tmp_path: Path) -> Non
     assert load(tmp_path, 'provider = "sendgrid"', 'password_file = "key"')[0].smart_host[0].user == "apikey"
 
 
+@pytest.mark.parametrize(
+    ("keys", "user", "causes"),
+    [
+        ('provider = "ses"\nregion = "eu-west-1"', "AKIA1", []),
+        ('provider = "ses"\nregion = "eu-west-1"', "inp-1", ["Mail Manager"]),
+        ('host = "email-smtp.eu-west-1.amazonaws.com"', "inp-1", ["Mail Manager"]),
+        ('provider = "ses"\nhost = "ingress.test"', "inp-1", []),
+        ('provider = "ses"\nregion = "eu-central-2"', "AKIA1", ["no SMTP server"]),
+        ('host = "Email-SMTP.EU-central-2.amazonaws.com"', "AKIA1", ["no SMTP server"]),
+        ('provider = "ses"\nregion = "eu-central-2"\nhost = "ingress.test"', "inp-1", []),
+    ],
+)
+def test_a_login_that_cannot_work_at_ses_is_named(tmp_path: Path, keys: str, user: str, causes: list[str]) -> None:
+    warnings = "\n".join(load(tmp_path, keys, LOGIN.replace("ann", user))[1])
+    assert [cause for cause in ("Mail Manager", "no SMTP server") if cause in warnings] == causes
+
+
 def test_the_manual_has_every_preset() -> None:
     page = (Path(__file__).parents[4] / "docs" / "providers.md").read_text("utf-8")
     for name, provider in PROVIDERS.items():
