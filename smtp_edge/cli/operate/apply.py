@@ -75,6 +75,7 @@ def apply(
     reload, or none does. No file is deleted.
 
     A TARGET is [USER@]HOST for the node in /etc/smtpmesh there, HOST:/FOLDER, or ./FOLDER for a node on this machine.
+    A host can also be written as ssh://[USER@]HOST[:PORT][/FOLDER].
     Targets are kept in the file `apply.targets` beside node.toml, so each has to be named only once.
     `smtpmesh invite` adds the address from which a node joins. A node that has left or was forgotten is skipped.
 

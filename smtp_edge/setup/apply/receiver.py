@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import os
 import pwd
 import signal
@@ -32,8 +33,10 @@ LINE_BYTES_MAX = 1 << 30
 """The longest answer. One answer has the contents of all shared files."""
 STANDARD_ERROR = 2
 EXIT_SSH_FAILED = 255
-UNKNOWN_HOST_KEY = b"Host key verification failed"
+REFUSED_HOST_KEY = b"Host key verification failed"
 """What OpenSSH writes if a host's key is unknown or has changed. Its exit code is the same for all failures."""
+CHANGED_HOST_KEY = b"REMOTE HOST IDENTIFICATION HAS CHANGED"
+"""What OpenSSH writes before that if it knows another key for the host."""
 LAST_ERRORS_S = 1.0
 """How long the last errors of an ssh that has ended may take. A shared connection keeps their pipe open."""
 EXIT_REASONS = {
@@ -43,6 +46,14 @@ EXIT_REASONS = {
 }
 
 Step = Literal["prove", "open", "stage", "commit", "restore"]
+
+
+class HostKey(enum.IntEnum):
+    """What ssh has said of a host's key. A greater value is more important to the operator."""
+
+    NO_COMPLAINT = 0
+    UNKNOWN = 1
+    CHANGED = 2
 
 
 class Request(Struct, frozen=True):
@@ -70,10 +81,10 @@ class Answer(Struct, frozen=True):
 class ConnectionLost(ExplainedError):
     """A receiver has ended or is silent. `code` is the exit code of its process."""
 
-    def __init__(self, code: int, *, lacks_host_key: bool = False) -> None:
+    def __init__(self, code: int, *, host_key: HostKey = HostKey.NO_COMPLAINT) -> None:
         super().__init__(EXIT_REASONS.get(code, f"has ended without an answer (exit code {code})"))
         self.code = code
-        self.lacks_host_key = lacks_host_key
+        self.host_key = host_key
 
 
 def serve(greet: Callable[[], tuple[NodeFolder, Answer]], reload: Callable[[], list[str]]) -> None:
@@ -127,7 +138,7 @@ class Receiver:
         self.target = target
         pipe = subprocess.PIPE
         self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, **_become(user))
-        self._lacks_host_key = False
+        self._host_key = HostKey.NO_COMPLAINT
         self._errors = threading.Thread(target=self._pass_on_errors, daemon=True)
         self._errors.start()
         self._input = cast(IO[bytes], self._process.stdin)
@@ -148,7 +159,7 @@ class Receiver:
         finally:
             timer.cancel()
         code = self.close()
-        raise ConnectionLost(code, lacks_host_key=self._lacks_host_key)
+        raise ConnectionLost(code, host_key=self._host_key)
 
     def close(self) -> int:
         """End the conversation, which removes the drafts and the lock, and return the exit code."""
@@ -164,7 +175,10 @@ class Receiver:
     def _pass_on_errors(self) -> None:
         with cast(IO[bytes], self._process.stderr) as errors:
             for line in errors:
-                self._lacks_host_key |= UNKNOWN_HOST_KEY in line
+                if CHANGED_HOST_KEY in line:
+                    self._host_key = HostKey.CHANGED
+                elif REFUSED_HOST_KEY in line:
+                    self._host_key = max(self._host_key, HostKey.UNKNOWN)
                 with contextlib.suppress(OSError):  # a lock of sys.stderr must not be held when Python exits
                     os.write(STANDARD_ERROR, line)
 

@@ -8,7 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.setup.apply.membership import Membership
-from smtp_edge.setup.apply.receiver import EXIT_SSH_FAILED, Answer, ConnectionLost, Receiver, Request, list_ssh_users
+from smtp_edge.setup.apply.receiver import (
+    EXIT_SSH_FAILED,
+    Answer,
+    ConnectionLost,
+    HostKey,
+    Receiver,
+    Request,
+    list_ssh_users,
+)
 from smtp_edge.setup.apply.targets import Target
 from smtp_edge.setup.apply.versions import NodeState, Version
 
@@ -51,7 +59,7 @@ class Rollout:
         """
         challenge = secrets.token_bytes()
         users = list_ssh_users() if target.destination else [""]
-        lacks_host_key = False
+        host_key = HostKey.NO_COMPLAINT
         for user in users:
             try:
                 receiver = Receiver(target, command, user)
@@ -62,13 +70,17 @@ class Rollout:
             except (OSError, ConnectionLost) as error:
                 if not (isinstance(error, ConnectionLost) and error.code == EXIT_SSH_FAILED):
                     raise ExplainedError(f"{target.text}: {error}") from error
-                lacks_host_key = lacks_host_key or error.lacks_host_key
+                host_key = max(host_key, error.host_key)
         else:
             as_whom = " and".join(f" as the user {user}" for user in users if user)
             self._say(target.text, f"is not reached, because ssh has failed{as_whom}; nothing is sent there")
-            if lacks_host_key:
-                advice = f"run `ssh {target.destination} true` once, and accept the key if it is right"
+            advice = f"run `ssh {target.destination} true` once, and accept the key if it is right"
+            if host_key is HostKey.UNKNOWN:
                 self._say(target.text, f"ssh does not know this host's key; {advice}")
+            elif host_key is HostKey.CHANGED:
+                removal = "if the machine was set up again, remove the old key that ssh names with `ssh-keygen -R`"
+                self._say(target.text, f"this host's key has changed, so it may be an impostor; {removal}")
+                self._say(target.text, f"only then {advice}")
             self.away.append(target)
             return
         if user:

@@ -35,9 +35,10 @@ JOINED_FILE = "apply.joined"
 """The file in which releases up to 0.9.0 noted each invited node. The next change of `TARGETS_FILE` takes it in."""
 SSH_OPTIONS = ("-T", "-oStrictHostKeyChecking=yes", "-oConnectTimeout=15", "-oServerAliveInterval=15")
 """Secrets go only to a host whose key is known. The time limits keep a dead machine from holding up the others."""
-_REMOTE = re.compile(
-    r"(?P<user>\w[\w.@-]*@)?(?:(?P<host>\w[\w.-]*)|\[(?P<ip>[\da-fA-F:]+)\])(?::(?P<path>/.*))?", re.ASCII
-)
+SSH_SCHEME = "ssh://"
+_LOGIN = r"(?P<user>\w[\w.@-]*@)?(?:(?P<host>\w[\w.-]*)|\[(?P<ip>[\da-fA-F:]+)\])"
+_REMOTE = re.compile(rf"(?!{SSH_SCHEME}){_LOGIN}(?::(?P<path>/.*))?", re.ASCII | re.IGNORECASE)
+_URL = re.compile(rf"{SSH_SCHEME}(?P<place>{_LOGIN}(?P<port>:\d+)?)(?:/|(?P<path>/.+))?", re.ASCII | re.IGNORECASE)
 _LINE = re.compile(r"(?P<target>.*?)(?:(?:^|\s+)#(?: '(?P<name>[\w.-]+)'(?P<invited> invited)?|.*))?", re.DOTALL)
 
 
@@ -78,9 +79,14 @@ class ListedNode:
 
 
 def parse_target(text: str, folder: Path) -> Target:
-    """Parse `[USER@]HOST[:/PATH]`, or a path with a slash, which is relative to `folder`. Raises ExplainedError."""
-    if text.isprintable() and (remote := _REMOTE.fullmatch(text)):
+    """Parse `[USER@]HOST[:/PATH]`, `ssh://[USER@]HOST[:PORT][/PATH]`, or a local path. Raises ExplainedError.
+
+    A local path has a slash, and is relative to `folder`.
+    """
+    if text.isprintable() and (remote := _URL.fullmatch(text) or _REMOTE.fullmatch(text)):
         destination = (remote["user"] or "") + (remote["host"] or remote["ip"])
+        if remote.groupdict().get("port"):  # a destination of ssh can have a port only as a URL
+            destination = SSH_SCHEME + remote["place"]
         return Target(text, destination, _add_file_name(Path(remote["path"] or CONFIGURATION)))
     if text.isprintable() and re.match(r"(?!-)[^:]*/", text):
         path = Path(os.path.normpath(folder / text))
