@@ -23,7 +23,7 @@ from tests.support.processes.scene import wait_until
 
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
-FIRST, _INIT, _RUN, DIAGRAM, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
+FIRST, INIT, RUN, DIAGRAM, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
 """The blocks of the README. A further one needs a name here, and a test. tests/e2e/test_two_providers.py runs two."""
 PORTS = ("2525", "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
@@ -41,10 +41,6 @@ def desk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         (Path(name) / ".venv").symlink_to(Path(sys.prefix))
         (Path(name) / "deploy").symlink_to(ROOT / "deploy")
         yield Path(name)
-
-
-def list_commands(block: str) -> list[str]:
-    return [line.split("  #")[0].strip() for line in block.splitlines()]
 
 
 def run(command: str, desk: Path, *, timeout_s: float = 360) -> subprocess.CompletedProcess[str]:
@@ -81,7 +77,16 @@ def describe_table(text: str) -> list[list[str]]:
 
 
 def test_the_readme_names_the_two_commands_first() -> None:
-    assert [command.split()[2] for command in list_commands(FIRST)] == ["demo", "test"]
+    assert [command.split()[2] for command in FIRST.splitlines()] == ["demo", "test"]
+
+
+def test_no_command_has_a_comment_which_zsh_would_take_for_arguments() -> None:
+    assert "#" not in FIRST + INIT + RUN + CLUSTER + ROUTES + CALL + PYTEST + BINDING
+
+
+def test_the_optional_line_of_init_can_be_deleted() -> None:
+    *_, optional, last = INIT.splitlines()
+    assert (optional.split()[::2], last.endswith("\\")) == (["--canary", "--notify", "\\"], False)
 
 
 def test_the_diagram_names_folders_that_exist() -> None:
@@ -139,7 +144,7 @@ def test_the_failover_test_passes(desk: Path) -> None:
 
 @pytest.mark.slow
 def test_the_demo_tells_of_a_detour_and_of_the_scores_on_one_screen(desk: Path) -> None:
-    story = succeed(list_commands(FIRST)[0], desk)
+    story = succeed(FIRST.splitlines()[0], desk)
     assert len(story.splitlines()) <= 50
     assert max(map(len, story.splitlines())) <= 100
     assert re.search(r"main took \d+.*through node [BC]", story.split("\n\n")[2]), story
@@ -153,7 +158,7 @@ def test_the_demo_tells_of_a_detour_and_of_the_scores_on_one_screen(desk: Path) 
 
 @pytest.mark.alone
 def test_the_demo_loses_nothing_and_shares_by_capacity(desk: Path) -> None:
-    done = run(f"{list_commands(FIRST)[0]} --json", desk, timeout_s=240)
+    done = run(f"{FIRST.splitlines()[0]} --json", desk, timeout_s=240)
     assert done.returncode == 0, done.stderr
     ledger = json.loads(done.stdout)
     assert ledger["balanced"] is True
