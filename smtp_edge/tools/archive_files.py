@@ -40,14 +40,15 @@ class ArchivedEnvelope:
 def split_envelope(content: bytes) -> tuple[ArchivedEnvelope | None, bytes]:
     """Return the envelope with which a file begins, if it has one, and the message without any X-Envelope-To field."""
     content = content.removeprefix(_BYTE_ORDER_MARK)
+    if _RECIPIENT_FIELD.search(_split_header(content.lstrip())[0]):
+        content = content.lstrip()  # an empty first line would turn the fields into text
     envelope = None
     if found := _ENVELOPE.match(content):
         recipients = tuple(_decode(line.partition(b":")[2].strip()) for line in found["recipients"].splitlines())
         envelope = ArchivedEnvelope(_decode(found["sender"]), recipients)
         content = content[found.end() :]
-    end = _END_OF_HEADER.search(content)
-    header_bytes = end.start() if end else len(content)
-    return envelope, _RECIPIENT_FIELD.sub(b"", content[:header_bytes]) + content[header_bytes:]
+    header, rest = _split_header(content)
+    return envelope, _RECIPIENT_FIELD.sub(b"", header) + rest
 
 
 class ArchiveFolder:
@@ -74,6 +75,11 @@ class ArchiveFolder:
                 return self._folder / name
         return None
 
+    def list_recipients(self, file: Path) -> tuple[str, ...]:
+        """Return the recipients in the envelope of a file that `take` has returned."""
+        envelope, _ = self._get_header(str(file.relative_to(self._folder)))
+        return envelope.recipients if envelope is not None else ()
+
     def _list_before(self, received_at: datetime) -> Iterator[str]:
         """Yield the relative paths of the files that may have a message of that time, the newest first."""
         first = f"{received_at - WRITTEN_BEFORE_MAX:%Y/%m/%d/%H%M%S.%f}"
@@ -95,6 +101,13 @@ class ArchiveFolder:
             lines = list(takewhile(lambda line: line.rstrip(b"\r\n"), file))
         envelope, header = split_envelope(b"".join(lines))
         return envelope, find_message_id(header)
+
+
+def _split_header(content: bytes) -> tuple[bytes, bytes]:
+    """Divide a message before its first empty line."""
+    end = _END_OF_HEADER.search(content)
+    header_bytes = end.start() if end else len(content)
+    return content[:header_bytes], content[header_bytes:]
 
 
 def _decode(address: bytes) -> str:

@@ -27,6 +27,7 @@ BODY = "This is a test message from `smtpmesh send`."
 _PADDING_LINE = b"x" * 70 + b"\r\n"
 _LINE_END = re.compile(rb"\r?\n")
 _QUEUED = re.compile(r"queued as (\S+)")
+_FAILURES = (OSError, ValueError, aiosmtplib.SMTPException)
 
 
 class EndpointError(ValueError):
@@ -35,6 +36,10 @@ class EndpointError(ValueError):
 
 class SubmitError(Exception):
     """The SMTP transaction could not begin or was cut off. The exception's text gives the reason."""
+
+
+class NoFinalReplyError(SubmitError):
+    """The transaction was cut off in or after the mail data, so the server may have accepted the message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +81,12 @@ class TestMail:
                     return reply.code
         return self.replies[-1].code
 
+    def list_accepted(self, recipients: Sequence[str]) -> list[str]:
+        """Return those of the transaction's recipients for whom the server has accepted the message."""
+        if self.replies[-1].code >= 400:
+            return []
+        return [to for to, reply in zip(recipients, self.replies[1:-1], strict=True) if reply.code < 400]
+
     def describe(self) -> dict[str, Any]:
         """Return the fields of `send --json`."""
         replies = [reply._asdict() for reply in self.replies]
@@ -98,7 +109,7 @@ def submit(
     server = f"{endpoint.host}:{endpoint.port}"
     try:
         replies = asyncio.run(_submit(endpoint, sender, recipients, content, login, dsn))
-    except (OSError, ValueError, aiosmtplib.SMTPException) as error:
+    except _FAILURES as error:
         raise SubmitError(f"{server}: {_explain(error)}") from error
     match = _QUEUED.search(replies[-1].text)
     return TestMail(server, message_id, replies, match[1] if match is not None else "")
@@ -136,7 +147,10 @@ async def _submit(
         ]
         replies = [mail_reply, *rcpt_replies]
         if any(reply.code < 400 for reply in rcpt_replies):
-            replies.append(await _record("the final dot", client.data(content)))
+            try:
+                replies.append(await _record("the final dot", client.data(content)))
+            except _FAILURES as error:
+                raise NoFinalReplyError(f"{endpoint.host}:{endpoint.port}: {_explain(error)}") from error
     return replies
 
 
@@ -227,7 +241,7 @@ def build_message(
     If `given` is not empty, return that message instead, with CRLF line ends and an empty id.
     """
     if given:
-        return _LINE_END.sub(b"\r\n", given), ""
+        return end_lines_with_crlf(given), ""
     message = EmailMessage()
     message["From"] = sender or f"postmaster@{hostname}"
     message["To"] = ", ".join(recipients)
@@ -239,6 +253,11 @@ def build_message(
     has_ascii_addresses = "".join((sender, *recipients)).isascii()  # encoded words must not stand for an address
     content = message.as_bytes(policy=SMTP if has_ascii_addresses else SMTPUTF8)
     return content + _PADDING_LINE * ((size - len(content)) // len(_PADDING_LINE)), message_id
+
+
+def end_lines_with_crlf(content: bytes) -> bytes:
+    """Replace each bare LF of a message with CRLF."""
+    return _LINE_END.sub(b"\r\n", content)
 
 
 def _explain(error: Exception) -> str:

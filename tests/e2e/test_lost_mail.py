@@ -17,6 +17,7 @@ from tests.support.servers.keeper import Keeper
 
 ROUTE = '[[route]]\nname = "other"\ndomains = ["other.test"]\nvia = ["spare"]\n'
 ARCHIVE = '[[sink]]\nuse = "archive"\nwith = {{ folder = "{}" }}\n'
+ALIASES = '[[sink]]\nuse = "aliases"\nwith = {{ path = "{}", domains = ["demo.test"] }}\n'
 
 
 def read_recipe():
@@ -45,6 +46,8 @@ def test_each_lost_recipient_gets_one_copy_and_nobody_else_gets_one(folder):
                 (relay.folder / "archive").mkdir()
                 text = relay.config.read_text().replace(f"port = {spare.port}", f"port = {spare.port}\nbackup = true")
                 text = text.replace("[admin]", '[admin]\npeers = "change"')
+                (relay.folder / "aliases").write_text("sales: bob@demo.test, far@other.test, sue\nsue: sue, aide\n")
+                text += ALIASES.format(relay.folder / "aliases")
                 relay.config.write_text(text + ARCHIVE.format(relay.folder / "archive"))
             cluster.start()
             calls = admin_calls(cluster)
@@ -55,10 +58,11 @@ def test_each_lost_recipient_gets_one_copy_and_nobody_else_gets_one(folder):
             submit(first, "divided", ["ann@demo.test", "o'blind@demo.test", "far@other.test"], "Message-ID: <1@a>\r\n")
             submit(first, "elsewhere", ["far@other.test"], "Message-ID: <1@a>\r\n")
             submit(first, "nameless", ["ann@demo.test"])
+            submit(first, "aliased", ["ann@demo.test", "sales@demo.test"])
             submit(second, "alike", ["ann@demo.test"])
             wait_empty(calls, cluster.relays)
             lost = count_copies(main.messages[1:])
-            assert len(lost) == 4
+            assert len(lost) == 8
             earlier_count = len(spare.messages)
 
             for relay in (first, second):
@@ -81,4 +85,4 @@ def test_each_lost_recipient_gets_one_copy_and_nobody_else_gets_one(folder):
             for file in (first.folder / "archive").rglob("*.eml"):
                 file.unlink()
             missing = ask(first, "find", "--via", "provider-a", "--archive", str(first.folder / "archive"))
-            assert (missing.exit_code, missing.stdout, missing.stderr.count("is not in this archive")) == (1, "", 3)
+            assert (missing.exit_code, missing.stdout, missing.stderr.count("is not in this archive")) == (1, "", 4)

@@ -120,6 +120,11 @@ def list_expansions(records: Iterable[pb.MailRecord], parents: Iterable[pb.MailR
     return [record for record in records if record.client in clients]
 
 
+def find_parent_id(record: pb.MailRecord) -> str:
+    """Return the queue id of the message from which an alias or a list has made this one, or an empty string."""
+    return record.client.removeprefix(f"{EXPANSION} ") if record.client.startswith(f"{EXPANSION} ") else ""
+
+
 def _build_message(records: list[pb.MailRecord]) -> pb.FoundMessage:
     """Combine the records of one message, oldest first. The most urgent of their outcomes becomes its status."""
     _drop_repeated_outcomes(records)

@@ -21,7 +21,7 @@ from smtp_edge.admin.client.answers import Failure, NodeAnswer, describe_missing
 from smtp_edge.admin.client.cluster import Ask
 from smtp_edge.admin.client.connection import AdminClient
 from smtp_edge.admin.client.merge import find_delay_s, merge_records
-from smtp_edge.admin.client.search import find_mail, find_timeline, gather_report
+from smtp_edge.admin.client.search import find_mail, find_submitted, find_timeline, gather_report
 from smtp_edge.admin.client.times import parse_period
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
@@ -259,6 +259,22 @@ def test_mail_to_an_alias_has_the_fate_of_its_targets_at_any_relay(two: TwoNodes
         ("passed", "250 Ok"),
         ("received", ""),
     ]
+
+
+def test_a_page_may_end_between_a_message_and_the_targets_of_its_alias(two: TwoNodes) -> None:
+    now, node_id = datetime.now(UTC), two.a.view.identity.node_id
+    new = build_new("default", addresses=("bob@x.test",), queue_id=IDS.new(now), received_at=now)
+    new = replace(new, entry=replace(new.entry, origin=f"{node_id}/{new.entry.queue_id}", trace=()))
+    (claim,) = two.a.run(two.a.view.store.put(new)).claims
+    targets = arrive(two.a, "ann@y.test", client=f"expansion of {new.entry.queue_id}", hop="host:up", reply="250 ok")
+    note = HistoryNote(now, "expanded", detail=str(ExpansionLine("by aliases", 1, (targets.entry.queue_id,))))
+    notes = (note, HistoryNote(now, "relayed", "host:up", "250 ok"))
+    two.a.run(two.a.view.store.settle([build_end(claim, hop="host:up", reply="250 ok", notes=notes)]))
+    first_page = find_mail(two, pb.MailFilter(exits=["up"]), limit=1)
+    (submitted,) = find_submitted(two, [message.first for message in first_page.messages], 0)
+    assert (first_page.messages[0].id, submitted.queue_id) == (targets.entry.queue_id, new.entry.queue_id)
+    second_page = find_mail(two, pb.MailFilter(exits=["up"]), first_page.before)
+    assert [message.id for message in second_page.messages] == [new.entry.queue_id]
 
 
 @pytest.mark.parametrize(("word", "count"), [("m1@x.test", 1), ("m9@x.test", 0), ("a@sender.example", 3)])

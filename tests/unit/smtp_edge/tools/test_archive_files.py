@@ -30,6 +30,16 @@ def test_no_field_of_the_envelope_is_left_in_a_header(lines):
     assert b"blind" not in split_envelope(b"\xef\xbb\xbf" + b"\n".join([*lines, b"", b"Text"]))[1]
 
 
+@pytest.mark.parametrize("start", [b"\n", b"\r\n", b" \r\n\r\n", b"\xef\xbb\xbf\r\n"])
+def test_empty_lines_before_the_envelope_do_not_turn_it_into_text(start):
+    content = start + b"X-Envelope-To: blind\r\nReturn-Path: <sue>\r\n" + MESSAGE
+    assert split_envelope(content) == (ArchivedEnvelope("sue", ("blind",)), MESSAGE)
+
+
+def test_a_message_without_a_header_keeps_its_empty_line():
+    assert split_envelope(b"\r\nCode: 4711\r\n") == (None, b"\r\nCode: 4711\r\n")
+
+
 def test_the_last_matching_file_before_the_acceptance_is_taken_once(tmp_path):
     files = {
         "01/04/230000.000000-a": ("ann", "<1>"),
@@ -63,5 +73,5 @@ def test_the_last_matching_file_before_the_acceptance_is_taken_once(tmp_path):
 def test_only_what_the_host_has_taken_in_the_period_is_listed(second, listed):
     first = {"status": "delivered", "hop": "host:a", "recipients": ["ann"], "reply": "250 one", "delay_s": 15}
     later = first | {"recipients": ["bob"], "reply": "250 two", "delay_s": 900} | second
-    message = pb.FoundMessage(records=[{"received_at": "1970-01-01T00:00:00Z", "outcomes": [first, later]}])
-    assert list(_list_delivered(message, pb.MailFilter(exits=["A"], since_unix_s=10, until_unix_s=610))) == listed
+    record = pb.MailRecord(received_at="1970-01-01T00:00:00Z", outcomes=[first, later])
+    assert list(_list_delivered([record], pb.MailFilter(exits=["A"], since_unix_s=10, until_unix_s=610))) == listed
