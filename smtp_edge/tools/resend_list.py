@@ -79,8 +79,10 @@ def parse_line(line: str) -> ListedMail | None:
         raise LineError("it names no recipient")
     codes = words.pop(0).removeprefix(CHECK) if words[0].startswith(CHECK) else ""
     recipients = words[1:] if words[:1] == [END_OF_OPTIONS] else words
-    if has_second_line(recipients):
+    if any(map(_is_file, recipients)):
         raise LineError("two lines are joined; give each file a line of its own")
+    if END_OF_OPTIONS in recipients:
+        raise LineError(f"{recipients[0]!r} stands before {END_OF_OPTIONS}; in a spreadsheet, import all cells as text")
     return ListedMail(Path(file), tuple(recipients), codes) if recipients else None
 
 

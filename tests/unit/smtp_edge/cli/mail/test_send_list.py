@@ -68,6 +68,7 @@ def test_each_recipient_gets_one_copy_from_two_runs(server: Keeper, saved: bytes
         ("1.eml -- bob@a.test", "this message was not for bob@a.test"),
         ("1.eml -- ann@a.test 2.eml -- bob@a.test", "two lines are joined"),
         ("1.eml 2.eml bob@a.test", "two lines are joined"),
+        ("1.eml,#NAME?,--,ann@a.test", "'#NAME?' stands before --"),
         ("bob@a.test", "it begins with 'bob@a.test'"),
         ("1.eml", "it names no recipient"),
         ("1.eml -- o'neil@a.test", "a quote is not closed"),
