@@ -7,9 +7,8 @@ covers only mail that has arrived, only the seconds in which that mail has met t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import product
 from typing import NamedTuple
 
 from router.decision import OutcomeKind
@@ -18,7 +17,7 @@ from tests.laws import rates
 from tests.laws.attempts import Attempt
 from tests.laws.excuses import TURN_S, Late
 from tests.laws.playing import Run, find_connections_max
-from tests.laws.setups import Habit, Message, Provider, Stream, Trouble
+from tests.laws.setups import Habit, Message, Provider
 
 NOTICED_S = 8
 """A node notices a silence after about six seconds, and looks at its waiting mail once a second."""
@@ -31,7 +30,7 @@ SUSPECTED_S = 16
 PROBE_S = 36
 """The longest time for which a probe waits for the opening of its session."""
 EXCESS_MAX_S = 15
-"""A dead probe or a wasted test explains only a smaller delay than this beyond the bound of a law."""
+"""A dead probe explains only a smaller delay than this beyond the bound of a law."""
 BURST_MIN = 5
 """A burst holds up other mail while so many of its messages wait."""
 LOW_RATE_MPS = 1
@@ -40,7 +39,6 @@ REFUSED_SHARE_MIN = 0.5
 """The share of a rate that a backlog must use if much of it is refused or unanswered."""
 
 REFUSED = OutcomeKind.MESSAGE_REFUSED
-SUSPENDING = (Trouble.DEFERS, Trouble.PAUSED, Trouble.UNEXPLAINED)
 UNANSWERED = (OutcomeKind.TIMEOUT, None)
 
 
@@ -93,57 +91,11 @@ def waits_for_dead_probe(late: Late) -> bool:
     return False
 
 
-def waits_after_wasted_test(late: Late) -> bool:
-    """Return True if a recovered provider was tested only with mail that it always refuses, and another has a low rate.
-
-    The provider then stays suspended for the route of that mail.
-    """
-    run = late.run
-    stream = late.message.stream
-    route = _name_route(stream)
-    names = {name for message, name in run.names.items() if _name_route(message.stream) == route}
-    for provider, fault in product(late.providers, run.setup.faults):
-        was_suspended = fault.provider == provider.name and fault.trouble in SUSPENDING
-        has_slow_spare = any(other != provider and _has_low_rate(other) for other in late.providers)
-        if not (was_suspended and has_slow_spare) or provider.refuses(stream):
-            continue
-        tests = [it for it in run.attempts if it.provider == provider.name and it.name in names]
-        tests = [it for it in tests if it.since >= fault.until]
-        wasted = [it for _, it in _list_failures(run, provider) if it in tests]
-        since = min((it.since for it in wasted), default=math.inf)
-        until = min((it.since for it in tests if it not in wasted), default=math.inf)
-        if _explains(late, lambda at, since=since, until=until: since <= at < until, TURN_S):
-            return late.excess_s < EXCESS_MAX_S
-    return False
-
-
 def is_mostly_refused(run: Run, unused: rates.UnusedRate) -> bool:
     """Return True if a backlog has used half of a rate, and most of it is mail that a provider fails in this run."""
     failed = {message.stream for provider in run.setup.providers for message, _ in _list_failures(run, provider)}
     backlog = rates.list_waiting(run, unused.provider, (unused.since + unused.until) / 2)
     return unused.share >= REFUSED_SHARE_MIN and 2 * sum(it.stream in failed for it in backlog) > len(backlog)
-
-
-def has_used_up_transfers(run: Run, unused: rates.UnusedRate) -> bool:
-    """Return True if a rate is used until the backlog has only mail that was sent back to wait for a hanging host.
-
-    A node with an exit of its own passes such mail on no more.
-    """
-    if not any(fault.trouble is Trouble.HANGS for fault in run.setup.faults):
-        return False
-    senders = {(it.name, it.node) for it in run.attempts if not it.provider and it.outcome is OutcomeKind.ACCEPTED}
-    left = {name for name, node in senders if node in unused.provider.nodes}
-    returned = {name for name, node in senders if name in left and node not in unused.provider.nodes}
-
-    def has_other_mail(at: int) -> bool:
-        return any(run.names[message] not in returned for message in rates.list_waiting(run, unused.provider, at))
-
-    until = next((at for at in range(unused.since, unused.until) if not has_other_mail(at)), unused.until)
-    uses = [
-        rates.measure_use(run, unused.provider, rate, unused.since, until + 1)
-        for rate in rates.list_set_rates(unused.provider)
-    ]
-    return until < unused.until and max(uses, default=0) >= rates.SET_SHARE_MIN
 
 
 def measure_closed_lag_s(run: Run, providers: list[Provider], since: float, until: float, missing: int) -> float:
@@ -160,16 +112,40 @@ CAUSES: dict[str, Callable[[Late], bool]] = {
     "a host leaves a burst for one domain unanswered": waits_behind_unanswered_domain,
     "one host refuses a burst, and the next has a low rate": waits_behind_refused_burst,
     "a probe stays in a dead session": waits_for_dead_probe,
-    "bad mail uses up the tests of a suspended host": waits_after_wasted_test,
 }
 """The causes of late messages. The first one that applies to a message is counted."""
 OF_UNUSED_RATES: dict[str, Callable[[Run, rates.UnusedRate], bool]] = {
     "much of a backlog is refused or unanswered": is_mostly_refused,
-    "a message has used up its transfers, and waits for a host that hangs": has_used_up_transfers,
 }
 """The causes for which a backlog uses too little of a rate."""
 NEXT_MINUTE = "the end of a backlog waits for the next hidden minute"
 """The cause for which a backlog lags."""
+
+
+class Record(NamedTuple):
+    """What a cause is known to account for among the fixed seeds of `bench laws`."""
+
+    pairs: int
+    delay_s: float = 0.0
+
+
+RECORDS: dict[str, Record] = {
+}
+"""Lower a record when its cause has become rarer. A change that would raise one has made the router worse."""
+DELAY_MARGIN = 1.5
+"""A delay is clearly longer than its record beyond this factor. Any change moves the chances within a run."""
+
+
+def list_excesses(known: Mapping[str, Sequence[Known]]) -> Iterator[str]:
+    """Yield a line for each cause that excuses more than its record. `known` has the findings of each pair."""
+    for cause, record in RECORDS.items():
+        found = [(item.delay_s, pair) for pair, items in known.items() for item in items if item.cause == cause]
+        count = len({pair for _, pair in found})
+        if count > record.pairs:
+            yield f"{cause}: it excuses {count} pairs instead of {record.pairs}"
+        delay_s, pair = max(found, default=(0.0, ""))
+        if delay_s > DELAY_MARGIN * record.delay_s:
+            yield f"{cause}: it excuses a delay of {delay_s:.0f} s in {pair}, instead of {record.delay_s:.0f} s"
 
 
 def find_cause(late: Late) -> Known | None:
@@ -192,11 +168,6 @@ def _explains(late: Late, holds: Callable[[float], bool], wait_max_s: float) -> 
     seconds = (late.message.at + second for second in range(math.ceil(late.waited_s)))
     met_s = sum(holds(at) and not _has_open(own, at) for at in seconds)
     return met_s >= late.excess_s and queued_s <= late.base_s + wait_max_s
-
-
-def _name_route(stream: Stream) -> str:
-    has_route = bool(stream.via) and stream.chooser == "route"
-    return stream.name if has_route or stream.name == "codes" else "default"
 
 
 def _has_open(attempts: list[Attempt], at: float, after_s: float = 0) -> bool:

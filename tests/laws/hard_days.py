@@ -1,6 +1,6 @@
 """Plays days on which a provider has an outage or a cap, to check the sixth law: its own fault bounces no good mail.
 
-The provider knows which mail is good. It also gets some bad mail, whose bounces are timed. It is modelled here, so that
+The provider knows which mail is good. It also gets some bad mail, which must bounce. It is modelled here, so that
 the simulators of earlier releases can play the same days.
 """
 
@@ -31,8 +31,10 @@ RCPT_S = 0.05
 """The time between two recipients of a transaction, in which a rolling cap can open."""
 DRAIN_MAX_S = 2 * HOUR_S
 """All good mail must have arrived this long after the last submission or outage."""
-LINGER_S = 150.0
-"""A day goes on for this long after its last good mail, if bad mail has not bounced yet."""
+BAD_MAIL_MAX_S = 2 * HOUR_S
+"""All bad mail must have bounced this long after the good mail of its day has left."""
+LATER_GAP_S = 300.0
+"""Meanwhile its sender goes on with a good message this often, which is within every cap."""
 SURGES = ((1.2, 0.5), (2, 0.1), (2, 1), (3, 0.5), (3, 1.5), (2.2, 2))
 """How much mail comes, as a multiple of a cap, and within how many of its periods."""
 BAD_REPLIES = {
@@ -233,7 +235,7 @@ class Provider:
     def _refuse(self, stage: Stage, address: str, later_s: float = 0.0) -> Reply | None:
         day = self._seen.day
         if self._is_faulty and stage is day.words.stage and self._is_closed(self._host.now() + later_s):
-            if address:
+            if address in self._mail:
                 self._seen.met_fault.add(self._mail[address])
             return day.words.reply
         flaw_stage, reply = BAD_REPLIES.get(find_flaw(address), (None, None))
@@ -251,8 +253,8 @@ class Provider:
         return False
 
 
-def play_hard_day(day: HardDay, seed: int = 1, linger_s: float = LINGER_S) -> Seen:
-    """Play a day until all good mail has its fate, and for `linger_s` more while bad mail waits."""
+def play_hard_day(day: HardDay, seed: int = 1) -> Seen:
+    """Play a day until all mail has its fate, or is overdue."""
     seen = Seen(day)
     with Mesh(seed=seed, queue=QueueSettings(), sample_s=0) as mesh:
         _declare(mesh, seen)
@@ -263,9 +265,13 @@ def play_hard_day(day: HardDay, seed: int = 1, linger_s: float = LINGER_S) -> Se
         mesh.run(max(day.ends_at, day.restart_at or 0) + 12)
         while mesh.now < day.ends_at + DRAIN_MAX_S + _estimate_cap_s(day) and _is_good_mail_waiting(seen):
             mesh.run(10)
-        until = mesh.now + linger_s
-        while mesh.now < until and seen.list_waiting():
-            mesh.run(10)
+        until = mesh.now + BAD_MAIL_MAX_S
+        while mesh.now < until and any(map(find_flaw, seen.list_waiting())):
+            for node in day.nodes:
+                mesh.send(node, [f"later{mesh.now:.0f}@d0.test"], sender="news@client.test")
+            next_at = mesh.now + LATER_GAP_S
+            while mesh.now < next_at and seen.list_waiting():
+                mesh.run(30)
     return seen
 
 
@@ -322,7 +328,7 @@ def find_exception(seen: Seen) -> str:
 
 
 def list_breaches(seen: Seen) -> Iterator[str]:
-    """Yield a line for each way in which a day has harmed good mail."""
+    """Yield a line for each way in which a day has harmed good mail, or has kept bad mail for too long."""
     good = seen.list_good()
     if (bounced := seen.list_good_bounces()) and not find_exception(seen):
         yield f"{len(bounced)} of {len(good)} good recipients bounce, the first of them {bounced[0]}"
@@ -330,3 +336,5 @@ def list_breaches(seen: Seen) -> Iterator[str]:
         yield f"{len(waiting)} of {len(good)} good recipients still wait"
     if doubled := [address for address in good if seen.arrivals[address] > 1]:
         yield f"{len(doubled)} of {len(good)} good recipients get their mail twice"
+    if overdue := list(filter(find_flaw, seen.list_waiting())):
+        yield f"{len(overdue)} bad recipients have not bounced, the first of them {overdue[0]}"

@@ -7,7 +7,8 @@
     fault      When a fault is over, it is over. Mail that comes 90 s later is as quick as without the fault, within
                5 s, which is about what chance does to one message at a provider with a slow step.
     waiting    Mail that has waited for a host leaves within 45 s after that host accepts comparable mail anywhere.
-    bounces    A provider's own fault bounces no good mail, whatever its words (`hard_days.py`).
+    bounces    A provider's own fault bounces no good mail, whatever its words (`hard_days.py`). Bad mail still
+               bounces, within two hours after the last good mail of its day has left.
 
 While a rate is used up, the order within a backlog does not matter. The laws then compare its throughput, and the delay
 of light senders. In return, every backlog must use most of the rate (`rates.py`). A difference between two runs counts
@@ -113,19 +114,14 @@ def judge_ordinary_day(seed: int) -> Verdict:
 
 
 def judge_hard_day(seed: int) -> Verdict:
-    """Draw a day with a provider's fault, and a cluster with rates and large messages, and judge their mail."""
+    """Draw a day with a provider's fault, and judge its good and its bad mail."""
     day = hard_days.draw_hard_day(seed)
     seen = hard_days.play_hard_day(day, seed)
     breaches = list(hard_days.list_breaches(seen))
     exception = hard_days.find_exception(seen)
     excused = Counter(exception for _ in seen.list_good_bounces() if exception)
     lines = [*breaches, str(day)] if breaches else []
-    setup = Drawing(f"{BOUNCES} {seed}", tuple(Trouble)).hard_day()
-    run = play(setup, seed, drain_max_s=2 * DRAIN_MAX_S)
-    if bounces := list(list_good_bounces(run)):
-        lines += [*bounces, *setup.describe()]
-    judged = len(seen.list_good()) + len(run.names)
-    return Verdict(judged, excused, "\n".join(lines), bad_mail=list(seen.time_bad_mail()))
+    return Verdict(len(seen.list_good()), excused, "\n".join(lines), bad_mail=list(seen.time_bad_mail()))
 
 
 def judge(law: Law, pair: Pair, seed: int) -> Verdict:

@@ -184,55 +184,6 @@ def test_a_wait_that_no_dead_probe_explains_breaks_the_law(changes):
     assert_broken(judge_letter(write_dead_probe(**changes), "provider"))
 
 
-DEFERRALS = Fault(Trouble.DEFERS, 5, 20, "main")
-WASTED = (BURST[0], at_main(21, 22, OutcomeKind.MESSAGE_REFUSED))
-
-
-def write_wasted_test(delay_s=18, fault=DEFERRALS, low=LOW, attempts=(WASTED,)):
-    setup = Setup("a", (replace(MAIN, habits=(Habit.CANNOT_PARSE,)), low), (SHOP, NEWS), (fault,))
-    arrivals = {BURST[0]: 23, LETTER: 20 + delay_s, LETTER._replace(number=1): 23}
-    return write_run(setup, arrivals, attempts)
-
-
-def test_a_wait_after_a_wasted_test_is_counted_apart():
-    assert_known(judge_letter(write_wasted_test(), "provider"), "uses up the tests")
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        pytest.param({"delay_s": 30}, id="too long"),
-        pytest.param({"fault": replace(DEFERRALS, trouble=Trouble.DOWN)}, id="no suspension"),
-        pytest.param({"low": replace(LOW, rate="")}, id="no rate"),
-        pytest.param({"attempts": ()}, id="no test"),
-        pytest.param(
-            {"attempts": [WASTED, (LETTER._replace(number=1), at_main(22, 23, OutcomeKind.ACCEPTED))]},
-            id="the host is in use again",
-        ),
-    ],
-)
-def test_a_wait_that_no_wasted_test_explains_breaks_the_law(changes):
-    assert_broken(judge_letter(write_wasted_test(**changes), "provider"))
-
-
-def judge_returned(*, hangs=True, returns=True, gap_s=3):
-    """Return the verdict on a backlog whose second half leaves the node with the low rate, and never arrives."""
-    faults = (DEAD_SESSIONS,) * hangs
-    setup = Setup("ab", (replace(MAIN, nodes="b"), replace(LOW, nodes="a")), (NEWS,), faults)
-    senders = "ba" if returns else "b"
-    attempts = [(it, Attempt("", node, "", 11, 12, OutcomeKind.ACCEPTED)) for it in BURST[5:] for node in senders]
-    arrivals = dict.fromkeys(BURST[:5], 100) | dict.fromkeys(BURST[5:], math.inf)
-    run = write_run(setup, arrivals, attempts, {"low": [(at, 1) for at in range(10, 100, gap_s)]})
-    return conclude(LAWS["fault"], Pair(setup, setup), Comparison({}, [], 0), 0, [run])
-
-
-def test_only_mail_that_was_sent_back_to_a_hanging_host_may_leave_a_rate_unused():
-    assert_known(judge_returned(), "transfers")
-    assert_broken(judge_returned(hangs=False))
-    assert_broken(judge_returned(returns=False))
-    assert_broken(judge_returned(gap_s=6))
-
-
 @pytest.mark.parametrize(("late_count", "holds"), [(1, True), (20, False)])
 def test_only_a_few_messages_of_a_backlog_may_slip_into_the_next_hidden_minute(late_count, holds):
     stream = Stream("shop", 3, 0, 20)

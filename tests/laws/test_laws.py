@@ -15,10 +15,10 @@ SEEDS = {
     "waiting": (2005, 2008, 2095),
 }
 COSTLY_SEEDS = {
-    "provider": (2, 325),
-    "node": (3, 55),
+    "provider": (2, 325, 2054),
+    "node": (3, 55, 120002),
     "mail": (2, 7, 13, 1004, 1016, 2008, 2035, 4005),
-    "fault": (22, 2037, 2042),
+    "fault": (22, 2018, 2037, 2042),
 }
 COSTLY_PAIRS = [(law, seed) for law, seeds in COSTLY_SEEDS.items() for seed in seeds]
 PAIRS = [(law, seed) for law in LAWS for seed in SEEDS[law]]

@@ -4,8 +4,8 @@
 
 It prints the set-up of each pair that breaks a law, with `+` before what the other set-up of the pair lacks. Then it
 prints the share of broken pairs for each law, how often each exception has applied, and the pairs that would have
-broken for each known cause. It exits with 1 if a law is broken for another cause. The same seed and options always draw
-the same pair.
+broken for each known cause. It exits with 1 if a law is broken for another cause, or if among the default seeds a
+known cause excuses more than its record in `tests/laws/causes.py`. The same seed and options always draw the same pair.
 
 The check `ordinary` plays days without faults, with mail for up to 2,000 recipients or a backlog of several days at a
 quota. The law `bounces` plays a provider's caps and outages in any words. It also prints how many good recipients have
@@ -23,11 +23,13 @@ from concurrent.futures import ProcessPoolExecutor
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import spread, table
 from tests.bench.lab.runs import hush
-from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES
+from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES, list_excesses
 from tests.laws.excuses import EXCUSES
 from tests.laws.hard_days import BAD_REPLIES, EXCEPTIONS
 from tests.laws.laws import BOUNCES, BY_CHANCE, CHECKS, Verdict, check
 from tests.laws.setups import Trouble
+
+FIXED_SEEDS = "2001-2100"
 
 
 def summarize(verdicts: dict[str, dict[int, Verdict]]) -> str:
@@ -81,7 +83,7 @@ def main() -> int:
     troubles = {trouble.name.lower(): trouble for trouble in Trouble}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("laws", nargs="*", metavar="LAW", help=f"{', '.join(CHECKS)}; by default all")
-    parser.add_argument("--seeds", type=parse_seeds, default="2001-2100", help="one seed, or FIRST-LAST")
+    parser.add_argument("--seeds", type=parse_seeds, default=FIXED_SEEDS, help="one seed, or FIRST-LAST")
     faults = parser.add_mutually_exclusive_group()
     faults.add_argument("--only", action="append", choices=troubles, help="draw only faults of this kind")
     faults.add_argument("--calm", action="store_true", help="draw no faults, and no habits of providers")
@@ -100,7 +102,12 @@ def main() -> int:
     print(summarize(verdicts))
     if BOUNCES in verdicts:
         print(f"\n{summarize_bounces(verdicts[BOUNCES])}")
-    return int(any(verdict.breach for by_seed in verdicts.values() for verdict in by_seed.values()))
+    fixed = parse_seeds(FIXED_SEEDS) if len(drawn) == len(Trouble) else ()
+    known = {f"{law} {seed}": verdicts[law][seed].known for law, seed in runs if seed in fixed}
+    excesses = list(list_excesses(known))
+    print(*excesses, sep="\n")
+    is_broken = any(verdict.breach for by_seed in verdicts.values() for verdict in by_seed.values())
+    return int(is_broken or bool(excesses))
 
 
 if __name__ == "__main__":
