@@ -94,6 +94,8 @@ def make_environment(uv: str | None) -> None:
     """Create an empty .venv; where Python lacks ensurepip, install Debian's package, or name it."""
     if Path(sys.prefix).resolve().is_relative_to(Path(VENV).resolve()):
         sys.exit(fail(".venv is out of date; run this with the system's python3 instead of the one in .venv"))
+    if is_foreign(Path(VENV)):
+        sys.exit(fail(f"SMTPMESH_VENV names {VENV}, which is no virtual environment; name a new or an empty folder"))
     python = choose_python()
     if python != sys.executable:
         say(f"using {python}, because {sys.executable} was built without optimisation")
@@ -111,6 +113,13 @@ def make_environment(uv: str | None) -> None:
     except ImportError:
         debian.install_packages([f"python3.{sys.version_info[1]}-venv"], "to create .venv")
     shell.run([python, "-m", "venv", "--clear", VENV])
+
+
+def is_foreign(path: Path) -> bool:
+    """Return True if a path other than the checkout's .venv has something that is no virtual environment."""
+    if path == Path(ROOT, ".venv") or not path.exists() or (path / "pyvenv.cfg").exists():
+        return False
+    return not path.is_dir() or any(path.iterdir())
 
 
 def choose_python() -> str:

@@ -47,6 +47,15 @@ def test_the_same_python_keeps_the_environment_and_adds_to_it(folder: Path) -> N
     assert Path(environment.stamp_path(DEV_LOCK)).exists()
 
 
+def test_a_folder_that_is_no_environment_is_not_deleted(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    Path(environment.SITE).parent.rename(folder / "notes")
+    (folder / "pyvenv.cfg").unlink()
+    with pytest.raises(SystemExit):
+        environment.prepare([RUN_LOCK])
+    assert (folder / "notes").exists()
+    assert "no virtual environment" in capsys.readouterr().err
+
+
 def test_an_environment_of_another_version_is_replaced(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     Path(environment.SITE).parent.rename(folder / "lib/python3.0")
     environment.prepare([RUN_LOCK])
