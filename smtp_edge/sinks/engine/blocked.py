@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from router.health.streaks import TRIAL_FIRST_S
-from router.waiting import NoHop, WaitReason
+from router.waiting import NoHop, Obstacle, WaitReason
 from smtp_edge.sinks.api import Unreachable
 
 
@@ -40,6 +40,8 @@ class Blocked(Unreachable):
     """
 
     cause: WaitReason = WaitReason.NO_HOP
+    obstacle: Obstacle | None = None
+    """The router's exact reason, if the answer is the router's."""
     closed: tuple[str, ...] = ()
     """The ids of the hops that are closed to this delivery, but not to all mail of its class."""
     awaits: str = ""
@@ -65,7 +67,14 @@ class Blocked(Unreachable):
     def by(no_hop: NoHop, *, whole_class: bool = False) -> Blocked:
         """Build the answer from that of the router."""
         usual = _BY_CAUSE.get(no_hop.reason, Blocked(""))
-        return replace(usual, reason=str(no_hop), cause=no_hop.reason, closed=no_hop.closed, whole_class=whole_class)
+        return replace(
+            usual,
+            reason=str(no_hop),
+            cause=no_hop.reason,
+            obstacle=no_hop.obstacle,
+            closed=no_hop.closed,
+            whole_class=whole_class,
+        )
 
     @staticmethod
     def of(answer: Unreachable) -> Blocked:

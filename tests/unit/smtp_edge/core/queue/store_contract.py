@@ -36,6 +36,7 @@ from smtp_edge.core.queue.sql import entry_reader
 from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Stuck, Wait
+from smtp_edge.core.queue.waking import Lane, LaneTurn, WakeUp
 from smtp_edge.envelope import MailData, Original, Recipient
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
@@ -375,6 +376,33 @@ class StoreContract:
         assert [claim.delivery.wait.reason for claim in await store.claim(10, AT)] == [WaitReason.NO_PATH]
         assert await store.wake(["default"], AT, ["host:a"]) == 3
         assert await store.wake(["default"], AT) == 1
+
+    async def test_lanes_with_deferred_mail_are_listed_in_order(self, store: DatabaseStore) -> None:
+        for lane in (1 << 40, 7, 7, 3):
+            claim = (await store.put(build_new(lane=lane))).claims[0]
+            await store.settle([build_deferral(claim, 60)])
+        await store.put(build_new(lane=5), claim=False)
+        assert await store.list_lanes("default", Priority.NORMAL, range(1 << 50), 9) == [3, 7, 1 << 40]
+        assert await store.list_lanes("default", Priority.NORMAL, range(1 << 50), 1) == [3]
+        assert await store.list_lanes("default", Priority.NORMAL, range(4, 1 << 40), 9) == [7]
+        assert await store.list_lanes("default", Priority.HIGH, range(1 << 50), 9) == []
+
+    async def test_a_lanes_turn_wakes_its_soonest_mail_that_can_be_helped(self, store: DatabaseStore) -> None:
+        keys = []
+        for minutes, lane in enumerate((2, 1, 1, 1, 1, 1), 1):
+            claim = (await store.put(build_new(lane=lane))).claims[0]
+            reason = WaitReason.OWN_FAULT if minutes == 2 else WaitReason.NO_PATH
+            await store.settle([replace(build_deferral(claim, minutes), wait=Wait(reason))])
+            keys.append(claim.key)
+        wake_up = WakeUp("default", frozenset({"host:a"}), in_route=True)
+        lane_one = Lane(Priority.NORMAL, 1)
+        (step,) = await store.wake_lanes(wake_up, [LaneTurn(lane_one, 2, (0, "", 0))], {keys[2]}, AT)
+        assert {claim.key for claim in await store.claim(10, AT)} == {keys[3], keys[4]}
+        assert step.woken_count == 2
+        assert step.after is not None
+        steps = await store.wake_lanes(wake_up, [LaneTurn(lane_one, 2, step.after)], set(), AT)
+        assert steps == [(lane_one, 1, None)]
+        assert [claim.key for claim in await store.claim(10, AT)] == [keys[5]]
 
     async def test_held_mail_rests_until_it_is_released(self, store: DatabaseStore) -> None:
         new = build_new()

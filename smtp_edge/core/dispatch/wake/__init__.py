@@ -1,0 +1,1 @@
+"""Retries deferred mail early when a next hop works again, at the pace at which that mail leaves."""

@@ -1,0 +1,121 @@
+"""SQL that makes deferred deliveries due early: those of a whole class, or a few of each of its lanes."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from datetime import datetime
+
+from router.priority import Priority
+from smtp_edge.core.queue.entry import Key, to_us
+from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.rows import DEFERRED, DELIVERY_NAMES, CorruptRow, DeliveryRow, match_keys, split_rows
+from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.wait_rows import decode_delivery
+from smtp_edge.core.queue.waking import LaneStep, LaneTurn, WakeUp, is_helped
+
+PAGE_MIN = 20
+"""The fewest deliveries that are read from a lane at a time, because some of them may have to be passed over."""
+
+
+def wake(
+    connection: Connection,
+    _totals: TotalsChanges,
+    wake_up: WakeUp,
+    at: datetime,
+    limit: int,
+    after: DeliveryRow | None,
+) -> tuple[int, DeliveryRow | None]:
+    """Examine up to `limit` deferred deliveries of a class, soonest first, for `DatabaseStore.wake`.
+
+    Returns how many were made due at `at`, and the `after` for the next step, or None if this step was the last.
+    """
+    start = (to_us(at) + 1, "", 0) if after is None else (after.due_at, after.queue_id, after.copy)
+    found = connection.execute(
+        f"SELECT {DELIVERY_NAMES} FROM delivery WHERE state = '{DEFERRED}' AND class_id = ?"
+        " AND (due_at, queue_id, copy) > (?, ?, ?) ORDER BY due_at, queue_id, copy LIMIT ?",
+        (wake_up.class_id, *start, limit),
+    )
+    rows = [DeliveryRow(*columns) for columns in found]
+    keys = [(row.queue_id, row.copy) for row in rows if _is_helped(row, wake_up)]
+    _make_due(connection, keys, at)
+    return len(keys), rows[-1] if len(rows) == limit else None
+
+
+def list_lanes(connection: Connection, class_id: str, priority: Priority, among: range, limit: int) -> list[int]:
+    """Return the first `limit` lanes `among` some numbers that have deferred mail, with one look-up for each."""
+    query = (
+        f"SELECT lane FROM delivery WHERE state = '{DEFERRED}' AND priority = ? AND class_id = ?"
+        " AND lane >= ? AND lane < ? ORDER BY lane LIMIT 1"
+    )
+    lanes: list[int] = []
+    while len(lanes) < limit:
+        first = lanes[-1] + 1 if lanes else among.start
+        row = connection.execute(query, (int(priority), class_id, first, among.stop)).fetchone()
+        if row is None:
+            break
+        lanes.append(row[0])
+    return lanes
+
+
+def wake_lanes(
+    connection: Connection,
+    _totals: TotalsChanges,
+    wake_up: WakeUp,
+    turns: Sequence[LaneTurn],
+    passed: Container[Key],
+    at: datetime,
+    limit: int,
+) -> list[LaneStep]:
+    """Give the lanes their turns in order, until `limit` deliveries have been examined. Return a step for each turn."""
+    steps = []
+    keys: list[Key] = []
+    for turn in turns:
+        if limit <= 0:
+            break
+        page_count = min(limit, max(turn.count_max, PAGE_MIN))
+        rows = _read_lane(connection, wake_up.class_id, turn, at, page_count)
+        woken: list[Key] = []
+        examined = 0
+        while examined < len(rows) and len(woken) < turn.count_max:
+            row = rows[examined]
+            examined += 1
+            if (row.queue_id, row.copy) not in passed and _is_helped(row, wake_up):
+                woken.append((row.queue_id, row.copy))
+        is_at_end = examined == len(rows) < page_count
+        steps.append(LaneStep(turn.lane, len(woken), None if is_at_end else _find_place(rows[examined - 1])))
+        keys += woken
+        limit -= max(1, examined)
+    _make_due(connection, keys, at)
+    return steps
+
+
+def _read_lane(connection: Connection, class_id: str, turn: LaneTurn, at: datetime, limit: int) -> list[DeliveryRow]:
+    """Return the next deliveries of a lane that are not due yet, soonest first."""
+    priority, number = turn.lane
+    start = max(turn.after, (to_us(at) + 1, "", 0))
+    found = connection.execute(
+        f"SELECT {DELIVERY_NAMES} FROM delivery WHERE state = '{DEFERRED}' AND priority = ? AND class_id = ?"
+        " AND lane = ? AND (due_at, queue_id, copy) > (?, ?, ?) ORDER BY due_at, queue_id, copy LIMIT ?",
+        (int(priority), class_id, number, *start, limit),
+    )
+    return [DeliveryRow(*columns) for columns in found]
+
+
+def _find_place(row: DeliveryRow) -> tuple[int, str, int]:
+    assert row.due_at is not None
+    return row.due_at, row.queue_id, row.copy
+
+
+def _make_due(connection: Connection, keys: Sequence[Key], at: datetime) -> None:
+    for part in split_rows(keys):
+        condition, values = match_keys(part)
+        connection.execute(f"UPDATE delivery SET due_at = ? WHERE {condition}", (to_us(at), *values))
+
+
+def _is_helped(row: DeliveryRow, wake_up: WakeUp) -> bool:
+    if not wake_up.returned:
+        return True
+    try:
+        return is_helped(decode_delivery(row), wake_up.returned, in_route=wake_up.in_route)
+    except CorruptRow:  # counted and logged when it is claimed
+        return True
