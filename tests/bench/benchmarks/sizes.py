@@ -14,7 +14,8 @@ The first and last rows show the ends of the range of sizes.
     html     as `text`, and converts before it signs                HTML in 8 bit
 
 A size is that of the request, or of the mail data of SMTP. ASCII text keeps its size on all ways, but HTML does not.
-The exit status is 1 if a ratio of this checkout is above 1.2. Needs root and Postfix's smtp-source and smtp-sink.
+The exit status is 1 if a ratio of this checkout is above 1.2, or above 1.5 at the known step to a spool file.
+Needs root and Postfix's smtp-source and smtp-sink.
 """
 
 from __future__ import annotations
@@ -69,6 +70,8 @@ ENDS = (4 * KIB, 4096 * KIB)
 MARGIN = 0.04
 """The sizes are this far from their threshold, which leaves room for the header fields that a node adds."""
 RATIO_MAX = 1.2
+KNOWN_STEPS = {THRESHOLDS["spool file"]: 1.5}
+"""The highest ratio at each step that the manual states. A spool file needs a sync of its own."""
 RUN_BYTES = 12_000 * KIB
 """A run sends about so much, within `EACH_MAX` messages from each client and at least one."""
 EACH_MAX = 10
@@ -101,7 +104,7 @@ def main() -> int:
             steps = [step for name in arguments.cases for step in play_case(name, arguments, place, endpoint)]
     except (RelayError, LoadError) as error:
         sys.exit(str(error))
-    print("\n".join(f"MISSED: {step}" for step in steps) or f"met: no ratio is above {RATIO_MAX}")
+    print("\n".join(f"MISSED: {step}" for step in steps) or "met: no ratio is above its bar")
     return 1 if steps else 0
 
 
@@ -183,9 +186,13 @@ def list_ratios(costs: Costs, way: str, threshold: int) -> list[float]:
 
 
 def find_steps(costs: Costs, ways: Sequence[str], thresholds: Sequence[int]) -> list[str]:
-    """Describe each threshold whose median ratio is above the bar."""
+    """Describe each threshold whose median ratio is above its bar."""
     ratios = {(way, size): statistics.median(list_ratios(costs, way, size)) for size in thresholds for way in ways}
-    return [f"{way}, {size // KIB} KiB: {ratio:.2f}" for (way, size), ratio in ratios.items() if ratio > RATIO_MAX]
+    return [
+        f"{way}, {size // KIB} KiB: {ratio:.2f}"
+        for (way, size), ratio in ratios.items()
+        if ratio > KNOWN_STEPS.get(size, RATIO_MAX)
+    ]
 
 
 def show_costs(costs: Costs, ways: Sequence[str], thresholds: Sequence[int]) -> str:
