@@ -1,12 +1,13 @@
-"""CPU time and memory of real nodes with many recipients and accounts.
+"""CPU time and memory of real nodes with many recipients, accounts and waiting messages.
 
-    python3 deploy/run.py bench growth [table] [list] [hold] [kill] [accounts] [--queue sqlite|copies|postgresql]
+    python3 deploy/run.py bench growth [table] [list] [hold] [kill] [accounts] [cap] [--queue sqlite|copies|postgresql]
 
     table      a message to 1,000 recipients, of whom a transport table names two hosts
     list       the CPU time for a copy of a post, with 1,000 members and with 10,000
     hold       operators' commands while a post to 10,000 members leaves at 14 copies a second
     kill       kill -9 at 200 copies a second; with copies or PostgreSQL, the node stays dead and others take over
     accounts   two idle nodes with 5, 100 and 300 accounts, and the delay of an account's first message
+    cap        5,000 and 50,000 messages wait, and the quota of the account or of their sender lets one pass every 5 s
 
 CPU time is that of all nodes, and of the database if there is one.
 """
@@ -23,13 +24,16 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from smtp_edge.features.builtin_sinks.lists.store import Effect, State, Store
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
+from tests.bench.lab.capped_provider import CappedProvider
 from tests.support.processes.account import descendants, own_s, used_s
 from tests.support.processes.operator_commands import edit, smtpmesh
 from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
@@ -42,6 +46,7 @@ CONNECTIONS = 20
 DOUBLED_MAX = 2 * CONNECTIONS + 16
 """A copy that is being sent and one whose outcome is being stored for each connection, and what a keeper may miss."""
 OWNER = "ann@example.org"
+NEWS = f"From: {OWNER}\r\nSubject: News\r\n\r\nHello\r\n"
 LIST = "news@lists.test"
 LISTS = f'[[sink]]\nuse = "lists"\nrule = "rcpt to=*@lists.test"\nwith.lists."{LIST}" = {{ owners = ["{OWNER}"] }}\n'
 ACCOUNT = """
@@ -55,11 +60,25 @@ name = "customer-{number}"
 domains = ["c{number}.test"]
 via = ["a{number}"]
 """
+CAPS = {
+    "account": "454 Throttling failure: Daily message quota exceeded",
+    "sender": "550 5.7.1 Daily limit exceeded for sender",
+}
+BACKLOGS = (5000, 50_000)
+OPENING_S = 5
+OPENINGS = 8
+REST_S = 15
+"""The time in which a node finishes the work for a mailing that it has just accepted."""
+
+
+class Cost(NamedTuple):
+    cpu_s: float
+    written_mb: float
 
 
 @dataclass
 class Post:
-    """A cluster whose first node has a list, and the provider."""
+    """A cluster whose first node gets the mail, and the provider."""
 
     cluster: Cluster
     provider: Keeper
@@ -71,6 +90,14 @@ class Post:
 
     def read_cpu_s(self) -> float:
         return sum(used_s(pid) for parent in self.pids for pid in descendants(parent))
+
+    def read_cost(self) -> Cost:
+        """Return what has been spent so far. The bytes are those of all write calls to files and pipes."""
+        written = 0
+        for pid in (pid for parent in self.pids for pid in descendants(parent)):
+            with contextlib.suppress(OSError):  # the process has ended, and its parent counts its bytes
+                written += int(re.findall(r"wchar: (\d+)", Path(f"/proc/{pid}/io").read_text())[0])
+        return Cost(self.read_cpu_s(), written / 1e6)
 
     def read_peak_mib(self) -> int:
         return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.pids[0]}/status").read_text())[0]) // 1024
@@ -84,7 +111,14 @@ class Post:
 
 def main() -> int:
     """Run the named parts, and return 1 if a bar was missed."""
-    parts = {"table": try_table, "list": try_list, "hold": try_hold, "kill": try_kill, "accounts": try_accounts}
+    parts = {
+        "table": try_table,
+        "list": try_list,
+        "hold": try_hold,
+        "kill": try_kill,
+        "accounts": try_accounts,
+        "cap": try_cap,
+    }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=list(parts))
     parser.add_argument("--queue", choices=("sqlite", "copies", "postgresql"), default="sqlite")
@@ -198,10 +232,70 @@ def try_accounts(folder: Path, _queue: str) -> Iterator[Row]:
         yield bar(f"idle with {count} accounts", "3 times that of 5" if count == 100 else "-", measured, met=is_met)
 
 
+def try_cap(folder: Path, queue: str) -> Iterator[Row]:
+    """Compare the cost of openings behind a short and a long queue. A full quota shows that of scheduled retries."""
+    for name, reply in CAPS.items():
+        provider = CappedProvider(b"Subject: News", reply)
+        full: list[Cost] = []
+        opening: list[Cost] = []
+        with _open_cluster(folder / name, queue, provider) as (cluster, database_pids):
+            post = Post(cluster, provider, [*_start(cluster), *database_pids])
+            provider.room = 5
+            for before_count, count in zip((0, *BACKLOGS), BACKLOGS, strict=False):
+                _send_mailing(post.relay, count - before_count)
+                time.sleep(REST_S)
+                full.append(_measure_cap(post, provider, room=0, has_other_mail=name == "sender"))
+                opening.append(_measure_cap(post, provider, room=1, has_other_mail=name == "sender"))
+        for unit, (small, large), scheduled in zip(
+            ("CPU s", "MB written"), zip(*opening, strict=True), zip(*full, strict=True), strict=True
+        ):
+            measured = f"{small:.2f}, then {large:.2f}; at a full quota {scheduled[0]:.2f}, then {scheduled[1]:.2f}"
+            yield bar(f"{unit} in 5 s, {name}'s cap", "1.5 times", measured, met=large <= 1.5 * small)
+        share = max(cost.cpu_s - usual.cpu_s for cost, usual in zip(opening, full, strict=True)) / OPENING_S
+        yield bar(f"openings of the {name}'s cap", "< 10% of a core", f"{share:.1%}", met=share < 0.1)
+
+
+def _measure_cap(post: Post, provider: CappedProvider, *, room: int, has_other_mail: bool) -> Cost:
+    """Return the mean cost of `OPENING_S`, at the start of which the quota lets `room` messages pass."""
+    costs = []
+    for _ in range(OPENINGS):
+        provider.room = room
+        wait_until(lambda: not provider.room, PATIENCE_S, "the node's test of the host")
+        before = post.read_cost()
+        if has_other_mail:
+            with smtplib.SMTP(*post.relay.smtp, "client.test", timeout=60) as client:
+                client.sendmail("login@example.org", "bob@people.test", "Subject: Your code\r\n\r\n1234\r\n")
+        time.sleep(OPENING_S)
+        after = post.read_cost()
+        costs.append(Cost(after.cpu_s - before.cpu_s, after.written_mb - before.written_mb))
+    return Cost(*map(statistics.mean, zip(*costs, strict=True)))
+
+
+def _send_mailing(relay: Relay, count: int) -> None:
+    def send_part(first: int) -> None:
+        with smtplib.SMTP(*relay.smtp, "client.test", timeout=60) as client:
+            for number in range(first, count, CONNECTIONS):
+                client.sendmail(OWNER, f"m{number}@people.test", NEWS)
+
+    with ThreadPoolExecutor(CONNECTIONS) as pool:
+        list(pool.map(send_part, range(CONNECTIONS)))
+
+
 @contextlib.contextmanager
 def _open_list(folder: Path, queue: str, count: int, limits: str = "") -> Iterator[Post]:
+    provider = Keeper(lacks=["PIPELINING"])
+    with _open_cluster(folder, queue, provider, limits) as (cluster, database_pids):
+        relay = cluster.relays["relay A"]
+        edit(relay, "[queue]", f"{LISTS}[queue]")
+        _add_members(relay.data_dir / "sinks" / "lists", count)
+        yield Post(cluster, provider, [*_start(cluster), *database_pids])
+
+
+@contextlib.contextmanager
+def _open_cluster(folder: Path, queue: str, provider: Keeper, limits: str = "") -> Iterator[tuple[Cluster, list[int]]]:
+    """Start the provider and any database. Yield the cluster, which has yet to start, and the database's process."""
     with contextlib.ExitStack() as stack:
-        provider = stack.enter_context(Keeper(lacks=["PIPELINING"]))
+        stack.enter_context(provider)
         settings = f"connections_max = {CONNECTIONS}\n{limits}\n[queue]\n"  # the text follows the smart host's keys
         database_pids = []
         if queue == "postgresql":
@@ -212,10 +306,7 @@ def _open_list(folder: Path, queue: str, count: int, limits: str = "") -> Iterat
             settings += "copies = 2\n"
         relays = "A" if queue == "sqlite" else "ABC"
         cluster = Cluster(folder, relays=relays, hosts=(), external={"main": provider.port}, settings=settings)
-        relay = stack.enter_context(cluster).relays["relay A"]
-        edit(relay, "[queue]", f"{LISTS}[queue]")
-        _add_members(relay.data_dir / "sinks" / "lists", count)
-        yield Post(cluster, provider, [*_start(cluster), *database_pids])
+        yield stack.enter_context(cluster), database_pids
 
 
 def _add_members(folder: Path, count: int) -> None:
@@ -238,7 +329,7 @@ def _start(cluster: Cluster) -> list[int]:
 
 def _send(relay: Relay, recipients: list[str]) -> None:
     with smtplib.SMTP(*relay.smtp, "client.test", timeout=60) as client:
-        client.sendmail(OWNER, recipients, f"From: {OWNER}\r\nSubject: News\r\n\r\nHello\r\n")
+        client.sendmail(OWNER, recipients, NEWS)
 
 
 def _measure_share(pid: int) -> float:
