@@ -9,7 +9,7 @@
     accounts   two idle nodes with 5, 100 and 300 accounts, and the delay of an account's first message
     cap        5,000 and 50,000 messages wait, and the quota of the account or of their sender lets one pass every 5 s
 
-CPU time is that of all nodes, and of the database if there is one.
+CPU time is that of all nodes, and of the database if there is one. `--queue` applies to list, hold and kill.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import argparse
 import contextlib
 import re
 import smtplib
+import sqlite3
 import statistics
 import sys
 import tempfile
@@ -29,14 +30,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.features.builtin_sinks.lists.store import Effect, State, Store
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
 from tests.bench.lab.capped_provider import CappedProvider
 from tests.support.processes.account import descendants, own_s, used_s
-from tests.support.processes.operator_commands import edit, smtpmesh
-from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.processes.operator_commands import edit, smtpmesh, stop
+from tests.support.processes.scene import admin_calls, events, wait_empty, wait_members, wait_until
 from tests.support.servers.keeper import Keeper
 from tests.support.servers.postgresql import postgresql
 
@@ -66,19 +68,21 @@ CAPS = {
 }
 BACKLOGS = (5000, 50_000)
 OPENING_S = 5
-OPENINGS = 8
-REST_S = 15
-"""The time in which a node finishes the work for a mailing that it has just accepted."""
+OPENINGS = 5
+DAY_US = 86_400_000_000
 
 
-class Cost(NamedTuple):
+class Opening(NamedTuple):
+    """What a node does in the `OPENING_S` after a quota has let a message pass."""
+
     cpu_s: float
     written_mb: float
+    wake_count: float
 
 
 @dataclass
 class Post:
-    """A cluster whose first node gets the mail, and the provider."""
+    """A cluster whose first node has a list, and the provider."""
 
     cluster: Cluster
     provider: Keeper
@@ -90,14 +94,6 @@ class Post:
 
     def read_cpu_s(self) -> float:
         return sum(used_s(pid) for parent in self.pids for pid in descendants(parent))
-
-    def read_cost(self) -> Cost:
-        """Return what has been spent so far. The bytes are those of all write calls to files and pipes."""
-        written = 0
-        for pid in (pid for parent in self.pids for pid in descendants(parent)):
-            with contextlib.suppress(OSError):  # the process has ended, and its parent counts its bytes
-                written += int(re.findall(r"wchar: (\d+)", Path(f"/proc/{pid}/io").read_text())[0])
-        return Cost(self.read_cpu_s(), written / 1e6)
 
     def read_peak_mib(self) -> int:
         return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.pids[0]}/status").read_text())[0]) // 1024
@@ -232,43 +228,65 @@ def try_accounts(folder: Path, _queue: str) -> Iterator[Row]:
         yield bar(f"idle with {count} accounts", "3 times that of 5" if count == 100 else "-", measured, met=is_met)
 
 
-def try_cap(folder: Path, queue: str) -> Iterator[Row]:
-    """Compare the cost of openings behind a short and a long queue. A full quota shows that of scheduled retries."""
-    for name, reply in CAPS.items():
-        provider = CappedProvider(b"Subject: News", reply)
-        full: list[Cost] = []
-        opening: list[Cost] = []
-        with _open_cluster(folder / name, queue, provider) as (cluster, database_pids):
-            post = Post(cluster, provider, [*_start(cluster), *database_pids])
-            provider.room = 5
-            for before_count, count in zip((0, *BACKLOGS), BACKLOGS, strict=False):
-                _send_mailing(post.relay, count - before_count)
-                time.sleep(REST_S)
-                full.append(_measure_cap(post, provider, room=0, has_other_mail=name == "sender"))
-                opening.append(_measure_cap(post, provider, room=1, has_other_mail=name == "sender"))
-        for unit, (small, large), scheduled in zip(
-            ("CPU s", "MB written"), zip(*opening, strict=True), zip(*full, strict=True), strict=True
-        ):
-            measured = f"{small:.2f}, then {large:.2f}; at a full quota {scheduled[0]:.2f}, then {scheduled[1]:.2f}"
-            yield bar(f"{unit} in 5 s, {name}'s cap", "1.5 times", measured, met=large <= 1.5 * small)
-        share = max(cost.cpu_s - usual.cpu_s for cost, usual in zip(opening, full, strict=True)) / OPENING_S
-        yield bar(f"openings of the {name}'s cap", "< 10% of a core", f"{share:.1%}", met=share < 0.1)
+def try_cap(folder: Path, _queue: str) -> Iterator[Row]:
+    """Compare the cost of an opening of a quota behind a short queue and behind a long one."""
+    openings: dict[str, list[Opening]] = {name: [] for name in CAPS}
+    provider = CappedProvider()
+    with provider, Cluster(folder, relays="A", hosts=(), external={"main": provider.port}) as cluster:
+        _start(cluster)
+        relay = cluster.relays["relay A"]
+        for before_count, count in zip((0, *BACKLOGS), BACKLOGS, strict=False):
+            provider.reply = CAPS["account"]
+            _send_mailing(relay, count - before_count)
+            time.sleep(OPENING_S)  # the last messages are deferred
+            for name, reply in CAPS.items():
+                provider.reply = reply
+                _postpone_retries(cluster, relay)
+                _send_mailing(relay, CONNECTIONS)  # their refusals suspend the host
+                time.sleep(OPENING_S)
+                _measure_opening(relay, provider)  # a node that has just started has other work too
+                measured = [_measure_opening(relay, provider) for _ in range(OPENINGS)]
+                openings[name].append(Opening(*map(statistics.median, zip(*measured, strict=True))))
+    for name, (small, large) in openings.items():
+        is_woken = min(small.wake_count, large.wake_count) > 0
+        yield bar(f"{name}'s cap: wake-ups", "> 0", f"{small.wake_count}, then {large.wake_count}", met=is_woken)
+        for unit, few, many in (("CPU s", small.cpu_s, large.cpu_s), ("MB", small.written_mb, large.written_mb)):
+            text = f"{few:.2f}, then {many:.2f}"
+            yield bar(f"{name}'s cap: {unit} for an opening", "1.5 times", text, met=many <= 1.5 * few)
+        share = max(small.cpu_s, large.cpu_s) / OPENING_S
+        yield bar(f"{name}'s cap: share of a core", "< 10%", f"{share:.1%}", met=share < 0.1)
 
 
-def _measure_cap(post: Post, provider: CappedProvider, *, room: int, has_other_mail: bool) -> Cost:
-    """Return the mean cost of `OPENING_S`, at the start of which the quota lets `room` messages pass."""
-    costs = []
-    for _ in range(OPENINGS):
-        provider.room = room
-        wait_until(lambda: not provider.room, PATIENCE_S, "the node's test of the host")
-        before = post.read_cost()
-        if has_other_mail:
-            with smtplib.SMTP(*post.relay.smtp, "client.test", timeout=60) as client:
-                client.sendmail("login@example.org", "bob@people.test", "Subject: Your code\r\n\r\n1234\r\n")
-        time.sleep(OPENING_S)
-        after = post.read_cost()
-        costs.append(Cost(after.cpu_s - before.cpu_s, after.written_mb - before.written_mb))
-    return Cost(*map(statistics.mean, zip(*costs, strict=True)))
+def _postpone_retries(cluster: Cluster, relay: Relay) -> None:
+    """Restart a node with all retries a day away, because their cost would hide that of an opening."""
+    stop(relay)
+    with contextlib.closing(sqlite3.connect(relay.data_dir / "queue" / DATABASE)) as database, database:
+        database.execute("UPDATE delivery SET due_at = due_at + ? WHERE state = 'deferred'", (DAY_US,))
+    relay.server.spawn()
+    cluster.wait_relay(relay)
+
+
+def _measure_opening(relay: Relay, provider: CappedProvider) -> Opening:
+    """Let one message pass. New ones are sent until then, because the node needs one to test the host."""
+    before = _read_totals(relay)
+    provider.room = 1
+
+    def has_passed() -> bool:
+        _send(relay, ["reader@people.test"])
+        time.sleep(0.5)
+        return not provider.room
+
+    wait_until(has_passed, PATIENCE_S, "a test of the host")
+    time.sleep(OPENING_S)
+    return Opening(*(total - earlier for total, earlier in zip(_read_totals(relay), before, strict=True)))
+
+
+def _read_totals(relay: Relay) -> Opening:
+    """Return what a node has done so far. The bytes are those of its write calls."""
+    assert relay.server.process is not None
+    pid = relay.server.process.pid
+    written = int(re.findall(r"wchar: (\d+)", Path(f"/proc/{pid}/io").read_text())[0])
+    return Opening(own_s(pid), written / 1e6, len(events(relay.folder / "log.json", "queue.woken")))
 
 
 def _send_mailing(relay: Relay, count: int) -> None:
@@ -283,19 +301,8 @@ def _send_mailing(relay: Relay, count: int) -> None:
 
 @contextlib.contextmanager
 def _open_list(folder: Path, queue: str, count: int, limits: str = "") -> Iterator[Post]:
-    provider = Keeper(lacks=["PIPELINING"])
-    with _open_cluster(folder, queue, provider, limits) as (cluster, database_pids):
-        relay = cluster.relays["relay A"]
-        edit(relay, "[queue]", f"{LISTS}[queue]")
-        _add_members(relay.data_dir / "sinks" / "lists", count)
-        yield Post(cluster, provider, [*_start(cluster), *database_pids])
-
-
-@contextlib.contextmanager
-def _open_cluster(folder: Path, queue: str, provider: Keeper, limits: str = "") -> Iterator[tuple[Cluster, list[int]]]:
-    """Start the provider and any database. Yield the cluster, which has yet to start, and the database's process."""
     with contextlib.ExitStack() as stack:
-        stack.enter_context(provider)
+        provider = stack.enter_context(Keeper(lacks=["PIPELINING"]))
         settings = f"connections_max = {CONNECTIONS}\n{limits}\n[queue]\n"  # the text follows the smart host's keys
         database_pids = []
         if queue == "postgresql":
@@ -306,7 +313,10 @@ def _open_cluster(folder: Path, queue: str, provider: Keeper, limits: str = "") 
             settings += "copies = 2\n"
         relays = "A" if queue == "sqlite" else "ABC"
         cluster = Cluster(folder, relays=relays, hosts=(), external={"main": provider.port}, settings=settings)
-        yield stack.enter_context(cluster), database_pids
+        relay = stack.enter_context(cluster).relays["relay A"]
+        edit(relay, "[queue]", f"{LISTS}[queue]")
+        _add_members(relay.data_dir / "sinks" / "lists", count)
+        yield Post(cluster, provider, [*_start(cluster), *database_pids])
 
 
 def _add_members(folder: Path, count: int) -> None:

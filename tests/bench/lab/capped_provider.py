@@ -8,20 +8,17 @@ from tests.support.servers.keeper import Keeper
 
 
 class CappedProvider(Keeper):
-    """Takes as many messages with the text `mark` as it has `room` for, and answers further ones with `reply`."""
+    """Takes as many messages as it has `room` for, and answers further ones with `reply`."""
 
-    def __init__(self, mark: bytes, reply: str) -> None:
+    def __init__(self) -> None:
         super().__init__(answer_after_s=0.05, lacks=["PIPELINING"])
         self.room = 0
-        self._mark = mark
-        self._reply = reply
+        self.reply = ""
         self._lock = threading.Lock()
 
     def refuse_data(self, data: bytes) -> str:
-        if self._mark not in data:
-            return ""
         with self._lock:
             if not self.room:
-                return self._reply
+                return self.reply
             self.room -= 1
             return ""
