@@ -1,14 +1,15 @@
-"""CPU time and memory of real nodes with many recipients and accounts.
+"""CPU time and memory of real nodes with many recipients, accounts and waiting messages.
 
-    python3 deploy/run.py bench growth [table] [list] [hold] [kill] [accounts] [--queue sqlite|copies|postgresql]
+    python3 deploy/run.py bench growth [table] [list] [hold] [kill] [accounts] [cap] [--queue sqlite|copies|postgresql]
 
     table      a message to 1,000 recipients, of whom a transport table names two hosts
     list       the CPU time for a copy of a post, with 1,000 members and with 10,000
     hold       operators' commands while a post to 10,000 members leaves at 14 copies a second
     kill       kill -9 at 200 copies a second; with copies or PostgreSQL, the node stays dead and others take over
     accounts   two idle nodes with 5, 100 and 300 accounts, and the delay of an account's first message
+    cap        5,000 and 50,000 messages wait, and the quota of the account or of their sender lets one pass every 5 s
 
-CPU time is that of all nodes, and of the database if there is one.
+CPU time is that of all nodes, and of the database if there is one. `--queue` applies to list, hold and kill.
 """
 
 from __future__ import annotations
@@ -17,22 +18,27 @@ import argparse
 import contextlib
 import re
 import smtplib
+import sqlite3
 import statistics
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
+from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.features.builtin_sinks.lists.store import Effect, State, Store
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.lab.bars import Row, bar, exit_code, show
+from tests.bench.lab.capped_provider import CappedProvider
 from tests.support.processes.account import descendants, own_s, used_s
-from tests.support.processes.operator_commands import edit, smtpmesh
-from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
+from tests.support.processes.operator_commands import edit, smtpmesh, stop
+from tests.support.processes.scene import admin_calls, events, wait_empty, wait_members, wait_until
 from tests.support.servers.keeper import Keeper
 from tests.support.servers.postgresql import postgresql
 
@@ -42,6 +48,7 @@ CONNECTIONS = 20
 DOUBLED_MAX = 2 * CONNECTIONS + 16
 """A copy that is being sent and one whose outcome is being stored for each connection, and what a keeper may miss."""
 OWNER = "ann@example.org"
+NEWS = f"From: {OWNER}\r\nSubject: News\r\n\r\nHello\r\n"
 LIST = "news@lists.test"
 LISTS = f'[[sink]]\nuse = "lists"\nrule = "rcpt to=*@lists.test"\nwith.lists."{LIST}" = {{ owners = ["{OWNER}"] }}\n'
 ACCOUNT = """
@@ -55,6 +62,22 @@ name = "customer-{number}"
 domains = ["c{number}.test"]
 via = ["a{number}"]
 """
+CAPS = {
+    "account": "454 Throttling failure: Daily message quota exceeded",
+    "sender": "550 5.7.1 Daily limit exceeded for sender",
+}
+BACKLOGS = (5000, 50_000)
+OPENING_S = 5
+OPENINGS = 5
+DAY_US = 86_400_000_000
+
+
+class Opening(NamedTuple):
+    """What a node does in the `OPENING_S` after a quota has let a message pass."""
+
+    cpu_s: float
+    written_mb: float
+    wake_count: float
 
 
 @dataclass
@@ -84,7 +107,14 @@ class Post:
 
 def main() -> int:
     """Run the named parts, and return 1 if a bar was missed."""
-    parts = {"table": try_table, "list": try_list, "hold": try_hold, "kill": try_kill, "accounts": try_accounts}
+    parts = {
+        "table": try_table,
+        "list": try_list,
+        "hold": try_hold,
+        "kill": try_kill,
+        "accounts": try_accounts,
+        "cap": try_cap,
+    }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=list(parts))
     parser.add_argument("--queue", choices=("sqlite", "copies", "postgresql"), default="sqlite")
@@ -198,6 +228,77 @@ def try_accounts(folder: Path, _queue: str) -> Iterator[Row]:
         yield bar(f"idle with {count} accounts", "3 times that of 5" if count == 100 else "-", measured, met=is_met)
 
 
+def try_cap(folder: Path, _queue: str) -> Iterator[Row]:
+    """Compare the cost of an opening of a quota behind a short queue and behind a long one."""
+    openings: dict[str, list[Opening]] = {name: [] for name in CAPS}
+    provider = CappedProvider()
+    with provider, Cluster(folder, relays="A", hosts=(), external={"main": provider.port}) as cluster:
+        _start(cluster)
+        relay = cluster.relays["relay A"]
+        for before_count, count in zip((0, *BACKLOGS), BACKLOGS, strict=False):
+            provider.reply = CAPS["account"]
+            _send_mailing(relay, count - before_count)
+            time.sleep(OPENING_S)  # the last messages are deferred
+            for name, reply in CAPS.items():
+                provider.reply = reply
+                _postpone_retries(cluster, relay)
+                _send_mailing(relay, CONNECTIONS)  # their refusals suspend the host
+                time.sleep(OPENING_S)
+                _measure_opening(relay, provider)  # a node that has just started has other work too
+                measured = [_measure_opening(relay, provider) for _ in range(OPENINGS)]
+                openings[name].append(Opening(*map(statistics.median, zip(*measured, strict=True))))
+    for name, (small, large) in openings.items():
+        is_woken = min(small.wake_count, large.wake_count) > 0
+        yield bar(f"{name}'s cap: wake-ups", "> 0", f"{small.wake_count}, then {large.wake_count}", met=is_woken)
+        for unit, few, many in (("CPU s", small.cpu_s, large.cpu_s), ("MB", small.written_mb, large.written_mb)):
+            text = f"{few:.2f}, then {many:.2f}"
+            yield bar(f"{name}'s cap: {unit} for an opening", "1.5 times", text, met=many <= 1.5 * few)
+        share = max(small.cpu_s, large.cpu_s) / OPENING_S
+        yield bar(f"{name}'s cap: share of a core", "< 10%", f"{share:.1%}", met=share < 0.1)
+
+
+def _postpone_retries(cluster: Cluster, relay: Relay) -> None:
+    """Restart a node with all retries a day away, because their cost would hide that of an opening."""
+    stop(relay)
+    with contextlib.closing(sqlite3.connect(relay.data_dir / "queue" / DATABASE)) as database, database:
+        database.execute("UPDATE delivery SET due_at = due_at + ? WHERE state = 'deferred'", (DAY_US,))
+    relay.server.spawn()
+    cluster.wait_relay(relay)
+
+
+def _measure_opening(relay: Relay, provider: CappedProvider) -> Opening:
+    """Let one message pass. New ones are sent until then, because the node needs one to test the host."""
+    before = _read_totals(relay)
+    provider.room = 1
+
+    def has_passed() -> bool:
+        _send(relay, ["reader@people.test"])
+        time.sleep(0.5)
+        return not provider.room
+
+    wait_until(has_passed, PATIENCE_S, "a test of the host")
+    time.sleep(OPENING_S)
+    return Opening(*(total - earlier for total, earlier in zip(_read_totals(relay), before, strict=True)))
+
+
+def _read_totals(relay: Relay) -> Opening:
+    """Return what a node has done so far. The bytes are those of its write calls."""
+    assert relay.server.process is not None
+    pid = relay.server.process.pid
+    written = int(re.findall(r"wchar: (\d+)", Path(f"/proc/{pid}/io").read_text())[0])
+    return Opening(own_s(pid), written / 1e6, len(events(relay.folder / "log.json", "queue.woken")))
+
+
+def _send_mailing(relay: Relay, count: int) -> None:
+    def send_part(first: int) -> None:
+        with smtplib.SMTP(*relay.smtp, "client.test", timeout=60) as client:
+            for number in range(first, count, CONNECTIONS):
+                client.sendmail(OWNER, f"m{number}@people.test", NEWS)
+
+    with ThreadPoolExecutor(CONNECTIONS) as pool:
+        list(pool.map(send_part, range(CONNECTIONS)))
+
+
 @contextlib.contextmanager
 def _open_list(folder: Path, queue: str, count: int, limits: str = "") -> Iterator[Post]:
     with contextlib.ExitStack() as stack:
@@ -238,7 +339,7 @@ def _start(cluster: Cluster) -> list[int]:
 
 def _send(relay: Relay, recipients: list[str]) -> None:
     with smtplib.SMTP(*relay.smtp, "client.test", timeout=60) as client:
-        client.sendmail(OWNER, recipients, f"From: {OWNER}\r\nSubject: News\r\n\r\nHello\r\n")
+        client.sendmail(OWNER, recipients, NEWS)
 
 
 def _measure_share(pid: int) -> float:
