@@ -13,6 +13,7 @@ from smtp_edge.base.monitoring.overload_monitor import OverloadMonitor
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.health.partial_failover import PartialFailovers
+from smtp_edge.control.health.rate_refusals import RateRefusals
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.recovery.doubtful_transfers import DoubtfulTransfers
@@ -54,6 +55,7 @@ class Parts(Protocol):
     partial_failovers: PartialFailovers
     problems: Problems
     queue_commands: QueueCommands
+    rate_refusals: RateRefusals
     reloader: Reloader
     senders: SenderControl
     settings: Settings

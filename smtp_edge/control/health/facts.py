@@ -120,6 +120,8 @@ class HealthInputs:
     silent_domains: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """For each smart host that answers other mail, the domains whose mail it leaves unanswered."""
     unserved: Sequence[Unserved] = ()
+    rate_refusals: Sequence[Finding] = ()
+    """The hosts that refuse all mail because of a rate. Any other refusal of all mail is shown instead."""
     is_port_suspected: bool = False
     """Whether the MX hosts of several sites in a row could not be reached."""
     domains_lost: int = 0

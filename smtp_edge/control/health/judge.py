@@ -117,6 +117,7 @@ def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]
     ]
     findings += list(_list_unsaid(facts.problems, findings))
     findings += list(_judge_quiet_faults(facts, findings))
+    findings += list(_list_unsaid(facts.rate_refusals, findings))
     named = (replace(finding, subject=finding.subject or facts.name, nodes=(facts.name,)) for finding in findings)
     return merge_findings(_bound(list(_join_nodes(_fold_effects(merge_findings(named)), facts))))
 
@@ -316,8 +317,11 @@ def _brings_about(cause: Finding, effect: Finding) -> bool:
     """Return True if one finding explains another.
 
     Both must have the same subject, unless the effect's subject says nothing about its cause. The queue `mx1` counts
-    as the same subject as `mx1-1`, which is the name of its node's first worker.
+    as the same subject as `mx1-1`, which is the name of its node's first worker. A refusal because of a rate
+    explains nothing, because it comes and goes with the host's period of counting.
     """
+    if cause.variant is Variant.RATE:
+        return False
     names_no_cause = effect.cause in (Cause.MAIL_REFUSED, Cause.STATE_FILE)
     is_alike = names_no_cause or cause.subject in (effect.subject, f"{effect.subject}-1")
     return is_alike and cause.cause in EFFECT_OF[effect.cause]

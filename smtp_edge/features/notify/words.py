@@ -184,6 +184,11 @@ WORDS: Mapping[str, Words] = {
     Cause.SENDER_STOPPED: Words("a sender is stopped", _SEE_SENDERS),
 }
 VARIANTS: Mapping[tuple[str, str], Words] = {
+    (Cause.EXIT_REFUSING, Variant.RATE): Words(
+        "{} refuses mail",
+        "Ask the provider to raise the limit that the reply names, or set it in the host's limits. To look for a "
+        "runaway sender: smtpmesh report",
+    ),
     (Cause.CANARY_MISSING, Variant.REFUSED): Words(
         "{} refuses test messages",
         f"Fix what the reply names at the provider. To see whether it refuses other mail too: {TEST_HOST}",
@@ -214,10 +219,10 @@ def find_words(cause: str, variant: str = Variant.USUAL) -> Words:
 def find_step(cause: str, subject: str) -> str:
     """Return the next step for a reader of `health`, which does not know the variant of a finding.
 
-    It is empty if the step depends on that, or is to read `health`.
+    It is empty if the step depends on that, or is to read `health`. The usual step for a refusal also suits a rate.
     """
     step = find_words(cause).step
-    has_variants = any(cause == other for other, _ in VARIANTS)
+    has_variants = any(cause == other and variant != Variant.RATE for other, variant in VARIANTS)
     return "" if has_variants or HEALTH in step else write_command(step, subject)
 
 

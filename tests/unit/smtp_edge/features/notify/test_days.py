@@ -247,3 +247,15 @@ def test_a_host_that_is_set_aside_and_drained_takes_no_notice(site):
     site.run_until(27 * MINUTE)
     assert len(site.letters) == 1
     assert ("notify-fails", 1) in list_findings(site)
+
+
+@pytest.mark.parametrize("gap_s", [30, *for_release(5 * MINUTE)])
+def test_a_main_host_that_refuses_all_mail_because_of_a_rate_is_told_although_the_spare_takes_it(site, gap_s):
+    site.refuse("ses", "450 4.2.1 You are sending too many emails too fast.", "rcpt")
+    site.send_until(22 * MINUTE, gap_s)
+    site.run_until(16 * MINUTE)
+    assert site.titles == []
+    assert ("exit-refusing", 1) in list_findings(site)
+    site.run_until(22 * MINUTE)
+    assert site.titles == ["WARNING: ses refuses mail"]
+    assert "too fast" in site.notices[0].body
