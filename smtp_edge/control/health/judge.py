@@ -95,6 +95,8 @@ OF_MACHINES = (
 """The causes that the workers of a machine share, because they have one disk, one file and the same neighbours."""
 LINK_DOWN_S = 20.0
 """A link is reported when it has failed for this long while gossip reached its peer, which rules out a restart."""
+RESTART_S = 300.0
+"""A node that was stopped without a drain is missed after this time, even if it has left no mail behind."""
 TOGETHER_S = 0.2
 """Nodes that became unreachable within this time were lost together, as all are when this node's last session ends."""
 
@@ -112,6 +114,7 @@ def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]
         *(problem for problem in facts.problems if problem.cause not in SAID_ONCE),
         *_judge_queue(facts, bounds),
         *_judge_members(facts.members),
+        *_find_overdue(facts.members),
         *map(_describe_unmet_seed, facts.unmet_seeds),
         *_compare_members([member for member in facts.members if member.state not in AWAY], facts),
     ]
@@ -414,7 +417,7 @@ def _judge_members(members: Sequence[Member]) -> Iterator[Finding]:
 
 
 def _describe_member(member: Member) -> Finding | None:
-    """Return why another node takes no mail, or None. One that has left is missed only if it has left mail behind."""
+    """Return why another node takes no mail, or None. One that has left counts only if it has left mail behind."""
     name = member.name
     mail = f" ({count_deliveries(member.waiting)} waited there)" if member.waiting else ""
     if member.state is MemberState.UNREACHABLE:
@@ -425,6 +428,20 @@ def _describe_member(member: Member) -> Finding | None:
     if member.is_overloaded:
         return _build_finding(Cause.OVERLOADED, name, f"{name} takes no mail")
     return _build_finding(Cause.DRAINING, name, f"{name} is draining") if member.is_draining else _describe_link(member)
+
+
+def _find_overdue(members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield the nodes that were stopped without mail and without a drain, and have not come back.
+
+    A member is not missed if another with its machine's name runs or was drained. It is then a worker that was removed
+    from the configuration, or a node that was set up anew.
+    """
+    excused = {member.machine or member.name for member in members if member.state not in AWAY or member.is_draining}
+    for member in members:
+        is_overdue = member.state is MemberState.LEFT and member.since_s >= RESTART_S
+        if is_overdue and not member.waiting and (member.machine or member.name) not in excused:
+            finding = _build_finding(Cause.NODE_STOPPED, member.name, f"stopped: {member.name}")
+            yield replace(finding, variant=Variant.OVERDUE)
 
 
 def _describe_unmet_seed(address: str) -> Finding:

@@ -25,7 +25,7 @@ _WAIT = "Check the provider's status page. The mail arrives, so do not send it a
 _SUPPRESSED = "Look for the canaries' address (canary.to) on the provider's suppression list."
 _START_NODE = (
     "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "
-    "has a copy. To see all nodes: smtpmesh nodes"
+    "has a copy. To see all nodes: smtpmesh nodes\nIf it is gone for good: smtpmesh node forget {}"
 )
 _SEE_QUEUE = "See what it waits for: smtpmesh queue"
 _SEE_HELD = "See the mail and the reason: smtpmesh queue --state held"

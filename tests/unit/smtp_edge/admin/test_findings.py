@@ -91,6 +91,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("cut-off", NODE, "warning"), alone(5, 5)),
     (("cut-off", NODE, "critical"), alone(5, 5) | {"problems": [STRANDED]}),
     (("node-stopped", "mx1", "warning"), three(MemberState.LEFT, waiting=2)),
+    (("node-stopped", "mx1", "warning"), three(MemberState.LEFT, since_s=300)),
     (("link-down", "mx1", "warning"), three(since_s=20, link_down_s=20)),
     (("link-down", "mx1", "note"), three(MemberState.REACHABLE, since_s=20, link_down_s=20)),
     (("link-down", "mx1", "note"), three(since_s=20, link_down_s=20, takes_transit=False)),
