@@ -75,6 +75,8 @@ EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.TAKEOVER_BLOCKED: (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED),
 }
 """The findings that are shown as a part of another one, if that has one of these causes."""
+NAME_NO_CAUSE = (Cause.MAIL_REFUSED, Cause.STATE_FILE)
+"""The effects whose subject says nothing about their cause."""
 SAID_ONCE = (Cause.EXIT_REFUSING, Cause.EXIT_UNTESTED)
 """The causes that several parts of a node report in the same words. The router's text comes first, and is kept."""
 DIFFERENCES = (Cause.CONFIGURATION_DIFFERS, Cause.DRAINS_DIFFER, Cause.VERSIONS_DIFFER)
@@ -325,8 +327,7 @@ def _brings_about(cause: Finding, effect: Finding) -> bool:
     """
     if cause.variant is Variant.RATE:
         return False
-    names_no_cause = effect.cause in (Cause.MAIL_REFUSED, Cause.STATE_FILE)
-    is_alike = names_no_cause or cause.subject in (effect.subject, f"{effect.subject}-1")
+    is_alike = effect.cause in NAME_NO_CAUSE or cause.subject in (effect.subject, f"{effect.subject}-1")
     return is_alike and cause.cause in EFFECT_OF[effect.cause]
 
 
