@@ -441,8 +441,8 @@ def _find_overdue(members: Sequence[Member]) -> Iterator[Finding]:
     for member in members:
         is_overdue = member.state is MemberState.LEFT and member.since_s >= RESTART_S
         if is_overdue and not member.waiting and (member.machine or member.name) not in excused:
-            finding = _build_finding(Cause.NODE_STOPPED, member.name, f"stopped: {member.name}")
-            yield replace(finding, variant=Variant.OVERDUE)
+            text = f"stopped: {member.name} (for over {duration(RESTART_S)}, without a drain)"
+            yield replace(_build_finding(Cause.NODE_STOPPED, member.name, text), variant=Variant.OVERDUE)
 
 
 def _describe_unmet_seed(address: str) -> Finding:
