@@ -23,8 +23,10 @@ from smtp_edge.config.values.endpoints import is_loopback
 if TYPE_CHECKING:
     import apprise
 
-LIFETIME_S = 60
-"""The program ends after this time even if its node has been killed."""
+LIFETIME_S = 150
+"""The program ends after this time even if its node has been killed. It exceeds the longest call of `urls`."""
+REPLY_S = 20.0
+"""How long a service may take to answer. With less, a slow one that has the notice gets it again and again."""
 OTHER_PROXIES = ("http_proxy", "all_proxy")
 """The variables that a node ignores, and that `requests` would obey."""
 _STATUS = re.compile(r"error=([1-5]\d\d)\b")
@@ -43,8 +45,7 @@ def send(url: str, notice: Mapping[str, Any] | None) -> str:
         return "Apprise does not understand this URL"
     if notice is None:
         return ""
-    if service.overflow_mode == apprise.OverflowMode.UPSTREAM:  # the service would refuse a text that is too long
-        service.overflow_mode = apprise.OverflowMode.SPLIT
+    _set_limits(service)
     with _use_own_settings() as faults:
         for kind in _prepare_calls(service, notice):
             sender = apprise.Apprise(service, asset=asset)
@@ -55,6 +56,18 @@ def send(url: str, notice: Mapping[str, Any] | None) -> str:
                 return f"the service answers with HTTP status {status[1]}"
             return faults[-1] if faults else "the service does not answer, or refuses"
     return ""
+
+
+def _set_limits(service: apprise.NotifyBase) -> None:
+    """Give a service time to answer, and no text that it would refuse as too long."""
+    from apprise import OverflowMode
+    from apprise.plugins.pagerduty import NotifyPagerDuty
+
+    service.socket_read_timeout = max(service.socket_read_timeout, REPLY_S)
+    if isinstance(service, NotifyPagerDuty):  # a second part would replace the first, or open another incident
+        service.overflow_mode = OverflowMode.TRUNCATE
+    elif service.overflow_mode == OverflowMode.UPSTREAM:
+        service.overflow_mode = OverflowMode.SPLIT
 
 
 def _prepare_calls(service: apprise.NotifyBase, notice: Mapping[str, Any]) -> Iterator[str]:
