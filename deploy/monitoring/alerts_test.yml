@@ -94,6 +94,43 @@ tests:
       exp_annotations:
         summary: 'exit-down: a'
         description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#exit-down says what to do.'
+- name: SmtpmeshSmartHostRateLimit
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_finding{cause="exit-refusing",subject="a",level="warning",instance="mx1"}', values: '1x90'}
+  - {series: 'smtpmesh_finding_rate_limit{subject="a",instance="mx1"}', values: '1x90'}
+  alert_rule_test:
+  - eval_time: 70m
+    alertname: SmtpmeshSmartHostRateLimit
+    exp_alerts:
+    - exp_labels: {severity: warning, cause: exit-refusing, subject: a, level: warning}
+      exp_annotations:
+        summary: 'exit-refusing: a'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#exit-refusing says what to do.'
+- name: SmtpmeshThrottled
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_finding{cause="throttled",subject="a",level="warning",instance="mx1"}', values: '1x90'}
+  alert_rule_test:
+  - eval_time: 70m
+    alertname: SmtpmeshThrottled
+    exp_alerts:
+    - exp_labels: {severity: warning, cause: throttled, subject: a, level: warning}
+      exp_annotations:
+        summary: 'throttled: a'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#throttled says what to do.'
+- name: SmtpmeshCanaryMailbox
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_finding{cause="canary-mailbox",subject="canary",level="warning",instance="mx1"}', values: '1x90'}
+  alert_rule_test:
+  - eval_time: 70m
+    alertname: SmtpmeshCanaryMailbox
+    exp_alerts:
+    - exp_labels: {severity: warning, cause: canary-mailbox, subject: canary, level: warning}
+      exp_annotations:
+        summary: 'canary-mailbox: canary'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#canary-mailbox says what to do.'
 - name: SmtpmeshAttemptsFail
   interval: 1m
   input_series:
@@ -163,6 +200,18 @@ tests:
       exp_annotations:
         summary: 'node-unreachable: mx3'
         description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#node-unreachable says what to do.'
+- name: SmtpmeshRedundancyLost
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_finding{cause="node-stopped",subject="mx3",level="warning",instance="mx1"}', values: '1x90'}
+  alert_rule_test:
+  - eval_time: 70m
+    alertname: SmtpmeshRedundancyLost
+    exp_alerts:
+    - exp_labels: {severity: warning, cause: node-stopped, subject: mx3, level: warning}
+      exp_annotations:
+        summary: 'node-stopped: mx3'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#node-stopped says what to do.'
 - name: SmtpmeshSessionsMissing
   interval: 1m
   input_series:
@@ -348,6 +397,10 @@ tests:
   - {eval_time: 14h, alertname: SmtpmeshQueueGrows, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshSmartHostDown, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshSmartHostUnreachable, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshSmartHostRateLimit, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshThrottled, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshCanaryMailbox, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshRedundancyLost, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshAttemptsFail, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMailIsLate, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshCanariesAreSlow, exp_alerts: []}

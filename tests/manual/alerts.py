@@ -34,7 +34,8 @@ def parse_alert(text: str) -> Alert:
     """Parse the lines of one rule, which begin with its name."""
     wait = re.search(r"\n +for: (\w+)", text)
     severity = re.search(r"severity: (\w+)", text)
-    selector = re.search(r'expr: [^:]*?smtpmesh:finding\{[^}]*?cause(=~|!~|=)"([^"]+)"', text.split(" unless ")[0])
+    own_part = re.split(r"\s(?:unless|or) ", text[text.index("expr: ") :])[0]
+    selector = re.search(r'expr: [^:]*?smtpmesh:(?:finding|trouble)\{[^}]*?cause(=~|!~|=)"([^"]+)"', own_part)
     causes = [it for it in Cause if selector and bool(re.fullmatch(selector[2], it)) == (selector[1] != "!~")]
     return Alert(
         name=text.split()[0],

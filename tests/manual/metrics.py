@@ -19,6 +19,8 @@ METRICS = """
 ALERTS = """
     The file `deploy/monitoring/alerts.yml` has these rules. They expect the scrape job to be called `smtpmesh`. An
     alert that shows a [finding](on-call.md) has the level of that finding, unless its entry names another.
+    An alert that fires goes on while its trouble gets worse. So a warning may fire beside the critical alert that
+    follows it, which Alertmanager's `inhibit_rules` can mute.
 """
 SUFFIXES = {"counter": "_total", "info": "_info"}
 CAUSES_NAMED_MAX = 10

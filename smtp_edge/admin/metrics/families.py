@@ -27,7 +27,7 @@ from router.decision import HopState
 from smtp_edge import __version__
 from smtp_edge.admin.metrics.sample import HOPS_MAX, OTHER, MetricsSample
 from smtp_edge.base.monitoring.counters import Counters
-from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.findings import Cause, Finding, Variant
 from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, Histogram
 from smtp_edge.base.monitoring.log_stream import read_log_loss
 from smtp_edge.base.monitoring.overload import Overload, Readings
@@ -45,6 +45,9 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
     about = {"version": __version__, "node_id": sample.node_id, "node": sample.name, "cluster": sample.cluster}
     yield InfoMetricFamily("smtpmesh_build", "Version, id, name and cluster of this node.", about)
     yield _build_findings(sample.findings)
+    text = "1 for each smart host whose finding exit-refusing is only because of a rate."
+    limiting = (finding.subject for finding in sample.findings if finding.variant is Variant.RATE)
+    yield _gauges("smtpmesh_finding_rate_limit", text, "subject", dict.fromkeys(limiting, 1))
     yield _gauge("smtpmesh_uptime_seconds", "Time since the node started.", sample.uptime_s)
     yield _gauge("smtpmesh_draining", "1 while this node drains, by an operator's order.", float(sample.draining))
     yield _gauge("smtpmesh_pinned_classes", "Classes that an operator pinned to one next hop.", sample.pinned)
