@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from router.class_ids import split_class_id
 from router.hop_ids import PEER_PREFIX, name_hop
 from router.settings import BACKUP_COST
-from smtp_edge.base.monitoring.amounts import count_of, duration
+from smtp_edge.base.monitoring.amounts import count_of, duration, join_with_and
 from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding, Level
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.history_lines import (
@@ -247,7 +247,7 @@ def describe_overflow(route: pb.RouteEntry) -> str:
     if taking := [str(number) for number, tier in usable if tier.state == "overflow"]:
         why = f"it would wait longer than {limit} for tier {usable[0][0]}"
         why = why if after_s else f"tier {usable[0][0]} is busy, and this mail does not wait for it"
-        return f"mail overflows to tier {' and '.join(taking)} now: {why}"
+        return f"mail overflows to tier {join_with_and(taking)} now: {why}"
     when = f"it would wait longer than {limit}" if after_s else f"tier {usable[0][0]} is busy"
     present = f"; now it would wait {duration(wait_s)}" if wait_s >= 1 else ""
     return f"mail overflows to tier {usable[1][0]} when {when}{present}"

@@ -397,6 +397,17 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
         assert tab.locator(".stop .gist").evaluate("cause => cause.scrollWidth <= cause.clientWidth")
 
 
+def test_a_link_that_is_down_names_its_node_and_an_empty_day_is_not_claimed_beside_a_rate(page: Page) -> None:
+    texts = page.evaluate("""async () => {
+      const [{ showWorst }, { dayChart }] = await Promise.all(["findings", "drawings"].map(name => import(`./${name}.js`)));
+      const finding = { cause: "link-down", subject: "ses", level: "critical", nodes: ["mx2"], waiting: 0 };
+      const shown = [showWorst({ findings: [finding], stops: [] }), dayChart({ periods: [] }, true)];
+      return shown.map(item => JSON.stringify(item));
+    }""")
+    assert "Link down: from mx2 to ses" in texts[0]
+    assert "is being counted" in texts[1]
+
+
 def test_a_host_that_is_set_aside_has_a_button_that_brings_it_back(page: Page) -> None:
     orders = []
     with open_tab(page) as tab:

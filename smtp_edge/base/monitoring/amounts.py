@@ -1,6 +1,8 @@
-"""Formats durations and counts for operators."""
+"""Formats durations, counts and lists for operators."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 
 def duration(seconds: float) -> str:
@@ -41,3 +43,9 @@ def count_of(number: int, noun: str, plural: str = "") -> str:
 def count_deliveries(number: int) -> str:
     """Format a number of deliveries: `1 delivery`, `2 deliveries`."""
     return count_of(number, "delivery", "deliveries")
+
+
+def join_with_and(items: Iterable[str]) -> str:
+    """Format a list as a sentence has it: `a`, `a and b`, `a, b and c`."""
+    texts = list(items)
+    return f"{', '.join(texts[:-1])} and {texts[-1]}" if len(texts) > 1 else "".join(texts)

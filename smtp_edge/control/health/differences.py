@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
+from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Level
 from smtp_edge.config.shared_file import ALONE, FILE, KEY_FILE, SECTION, SHARED_FILE, VERSION_FILE
 from smtp_edge.control.health.facts import Member
@@ -45,7 +46,7 @@ def find_split_sinks(members: Sequence[Member]) -> Iterator[tuple[str, str]]:
             sink = min(member.sections[name] for member in running)
             nodes_by_sink.setdefault(sink, set()).update(map(_name, running))
     for sink, nodes in nodes_by_sink.items():
-        fault = f"sink {sink} runs on {', '.join(sorted(nodes))}, and each keeps a state of its own"
+        fault = f"sink {sink} runs on {join_with_and(sorted(nodes))}, and each keeps a state of its own"
         yield sink, f"{fault}; keep it in the node.toml of one node, and route its mail there"
 
 
@@ -68,7 +69,9 @@ def _compare_shared(members: Sequence[Member]) -> Iterator[Difference]:
     keyed = _list_with_usual_key(current)
     others = sorted({*map(_name, current)} - keyed)
     if keyed and others:
-        text = f"passwords on {', '.join(others)} are not compared, because {KEY_FILE} is missing or different there"
+        text = (
+            f"passwords on {join_with_and(others)} are not compared, because {KEY_FILE} is missing or different there"
+        )
         yield KEY_FILE, text, NOTE
     for name in _list_names(current):
         if name.startswith((SECTION, FILE)) and (odd := _find_odd_digests(name, current, keyed)):
@@ -103,7 +106,7 @@ def _describe(name: str, odd: Sequence[str]) -> str:
         what = f"the DKIM key of the selector {name.removeprefix('dkim ')}"
     else:
         what = WORDS.get(name, f"the section {name}")
-    return f"{what} on {', '.join(odd)} differs from that on the other nodes"
+    return f"{what} on {join_with_and(odd)} differs from that on the other nodes"
 
 
 def _list_names(members: Sequence[Member]) -> list[str]:

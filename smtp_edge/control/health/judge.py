@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from gossip.status import MemberState
 from router.class_ids import DIRECT_PREFIX, name_route
 from router.decision import HopState
-from smtp_edge.base.monitoring.amounts import count_deliveries, count_of, duration
+from smtp_edge.base.monitoring.amounts import count_deliveries, count_of, duration, join_with_and
 from smtp_edge.base.monitoring.findings import (
     CRITICAL,
     DNS_SUBJECT,
@@ -272,7 +272,7 @@ def _describe_yielding(host: Yielding) -> Finding:
 
 
 def _describe_silent_domains(host: str, domains: Sequence[str]) -> Finding:
-    return _build_finding(Cause.EXIT_HANGS, host, f"{host} leaves mail unanswered for {', '.join(domains)}")
+    return _build_finding(Cause.EXIT_HANGS, host, f"{host} leaves mail unanswered for {join_with_and(domains)}")
 
 
 def _add_reason(text: str, exits: Sequence[Exit]) -> str:
@@ -362,7 +362,7 @@ def _judge_node(facts: HealthInputs) -> Iterator[Finding]:
         yield _build_finding(Cause.WOULD_NOT_START, "", f"the next start would fail: {facts.start_mistakes[0]}")
     if facts.needs_restart:
         yield _build_finding(
-            Cause.RESTART_NEEDED, "", f"changed settings need a restart: {', '.join(facts.needs_restart)}"
+            Cause.RESTART_NEEDED, "", f"changed settings need a restart: {join_with_and(facts.needs_restart)}"
         )
     if facts.drained_by is not None:
         yield _build_finding(Cause.DRAINING, "", f"draining, by {facts.drained_by}")
@@ -522,8 +522,8 @@ def _compare_members(members: Sequence[Member], facts: HealthInputs) -> Iterator
 def _compare_drains(members: Sequence[Member], level: Level) -> Iterator[Finding]:
     """Yield a finding for each smart host that is drained on some nodes and in use on others."""
     for host in sorted({host for member in members for host in member.drains}):
-        drained = ", ".join(member.name for member in members if member.drains.get(host))
-        using = ", ".join(member.name for member in members if member.drains.get(host) is False)
+        drained = join_with_and(member.name for member in members if member.drains.get(host))
+        using = join_with_and(member.name for member in members if member.drains.get(host) is False)
         if drained and using:
             text = f"smart host {host} is drained on {drained} but in use on {using}"
             yield _build_finding(Cause.DRAINS_DIFFER, host, text, level)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from router.decision import ACCEPTED, Hop, HopKind
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
+from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.core.queue.entry import Claim
@@ -168,5 +169,5 @@ def _describe(name: str, host: _Host, span_minutes: int, now: float) -> str:
     shapes = [tuple(word for word in move.reply.split() if not _PARTICULAR.search(word)) for move in moves]
     ((commonest, _),) = Counter(shapes).most_common(1)
     reply = moves[shapes.index(commonest)].reply
-    takers = " and ".join(sorted({move.taker for move in moves}))
+    takers = join_with_and(sorted({move.taker for move in moves}))
     return f"{name} has refused {moved} of its last {offered} messages, which {takers} then took: {reply}"

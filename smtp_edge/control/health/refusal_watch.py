@@ -18,7 +18,7 @@ from router.health.evidence import Evidence, Standing
 from router.health.faults import Fault, Scope
 from router.health.streaks import Streak
 from router.reading import About
-from smtp_edge.base.monitoring.amounts import duration
+from smtp_edge.base.monitoring.amounts import duration, join_with_and
 from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding, Variant
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.replies.reader import suggest_entry
@@ -115,8 +115,8 @@ def find_paced_senders(senders: DeferredSenders, waiting_classes: Collection[str
 
 
 def _join_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-    return ", ".join(names[-NAMES_SHOWN_MAX:]) + more
+    more = [f"{len(names) - NAMES_SHOWN_MAX} more"] if len(names) > NAMES_SHOWN_MAX else []
+    return join_with_and([*names[-NAMES_SHOWN_MAX:], *more])
 
 
 def _name_sender(name: str, streak: Streak) -> str:

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.testing.faults import Faults, HangRule
 from smtp_edge.tools.demo.cluster import Cluster, HostPlan
@@ -205,7 +206,7 @@ def describe_batch(batch: Sequence[Submission], arrivals: Sequence[Arrival]) -> 
     if not firsts:
         return f"None of the {len(batch)} messages has arrived."
     hosts = Counter(item.host.removeprefix("smart host ") for item in firsts)
-    text = " and ".join(f"{host} took {count}" for host, count in hosts.most_common())
+    text = join_with_and(f"{host} took {count}" for host, count in hosts.most_common())
     text = f"Result: {text} of {len(batch)}"
     if detours := Counter(item.relay for item in firsts if item.relay != ENTRY):
         text += f" ({detours.total()} through {' or '.join(sorted(detours))})"

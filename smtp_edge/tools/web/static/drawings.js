@@ -10,12 +10,14 @@ const swatch = (text, colour) => h("span.swatch", { class: colour }, text);
 
 export const dayLegend = () => SERIES.map(([name, colour]) => swatch(name, colour));
 
-/** Draw one stacked bar for each period of the last 24 hours. */
-export function dayChart(report) {
+export const hasMail = report => report.periods.some(({ volumes }) => SERIES.some(([name]) => volumes[name] > 0));
+
+/** Draw one stacked bar for each period of the last 24 hours. `isBusy` says that mail has come since the report. */
+export function dayChart(report, isBusy) {
+  if (!hasMail(report)) return empty(isBusy ? "The first mail is being counted." : "No mail was handled in the last 24 hours.");
   const periods = report.periods.map(period => ({ at: period.start_unix_s, ...period.volumes }));
   const sum = (period, series) => series.reduce((total, [name]) => total + period[name], 0);
   const most = Math.max(0, ...periods.map(period => sum(period, SERIES)));
-  if (!most) return empty("No mail was handled in the last 24 hours.");
   const unit = 2 * 10 ** Math.max(0, Math.floor(Math.log10(most / 5)));
   const top = unit * Math.ceil(most / unit);
   const hour = period => new Date(1000 * period.at).toLocaleTimeString("en-GB", { timeStyle: "short" });

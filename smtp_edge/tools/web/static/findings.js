@@ -55,6 +55,8 @@ function showStop(stop, findings) {
 function nameCause(group) {
   const subjects = names(group.map(finding => finding.subject).filter(Boolean));
   const [{ cause, level }] = group;
+  const nodes = [...new Set(group.flatMap(finding => finding.nodes))];
+  if (cause === "link-down" && nodes.length) return `Link down: from ${names(nodes)} to ${subjects}`;
   if (cause === "quota" && level === "critical") return `Provider out of quota: ${subjects}`;
   return `${sentence(cause.replace(/^exit-/, "provider-").replaceAll("-", " "))}${subjects && `: ${subjects}`}`;
 }

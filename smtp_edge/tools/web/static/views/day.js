@@ -27,7 +27,7 @@ export function show({ data }) {
       total.bounced_later + total.complaints > 0 &&
         tile("Bounced later", number(total.bounced_later), `and ${count(total.complaints, "complaint")}`, mail("bounced-later")),
       tile("Refused", number(total.refused), "replies to clients", mail("refused"))),
-    card("Mail by hour", dayLegend(), dayChart(data)),
+    card("Mail by hour", dayLegend(), dayChart(data, total.accepted > 0)),
     h("div.columns",
       showTop("Top senders", "Messages", data.senders, search("from")),
       showTop("Top receiving domains", "Deliveries", data.recipient_domains, search("to")),

@@ -1,7 +1,7 @@
 // The first view: the cluster's totals, and where mail goes. The findings stand above it.
 
 import { address, get } from "../api.js";
-import { dayChart, dayLegend } from "../drawings.js";
+import { dayChart, dayLegend, hasMail } from "../drawings.js";
 import { h } from "../dom.js";
 import { duration, names, number } from "../format.js";
 import { showGraph } from "../graph.js";
@@ -13,10 +13,12 @@ export const title = "Overview";
 export const refreshSeconds = () => 2;
 
 const DAY_SECONDS = 60; // the report of the day is costly for the nodes, so it is loaded less often than the graph
+const EMPTY_DAY_SECONDS = 5; // a report without mail is cheap, and the first message outdates it
 const day = { report: null, error: "", askedAt: -Infinity };
 
 export async function load({ route }) {
-  if (performance.now() - day.askedAt > 1000 * DAY_SECONDS) loadDay();
+  const seconds = day.report && !hasMail(day.report) ? EMPTY_DAY_SECONDS : DAY_SECONDS;
+  if (performance.now() - day.askedAt > 1000 * seconds) loadDay();
   return { graph: await get("graph", { route }), gaps: day.report?.gaps };
 }
 
@@ -26,12 +28,13 @@ async function loadDay() {
 }
 
 export function show({ cluster, query, data, memory }) {
+  const isBusy = cluster.totals.clients_mps + cluster.totals.delivered_mps + cluster.totals.failed_mps > 0;
   return [
     showTotals(cluster),
     showSandbox(),
     showGraph(cluster, data?.graph, query, memory),
     h("div.columns",
-      card("Last 24 hours", dayLegend(), day.error ? empty(day.error) : day.report && dayChart(day.report),
+      card("Last 24 hours", dayLegend(), day.error ? empty(day.error) : day.report && dayChart(day.report, isBusy),
         h("footer", link("Senders, receivers and reasons", "day"), showLack(day.report?.missing))),
       card("Outages", "in the last 24 hours", cluster.events_missing && showEvents(cluster.events),
         h("footer", link("Why, and where the mail went", "outages"), showLack(cluster.events_missing)))),

@@ -40,6 +40,11 @@ class Receiver:
         mesh.host("spare", cost=10)
         for name in names:
             mesh.relay(name, ["ses", "spare"], workers=workers)
+        self.connect(to)
+
+    def connect(self, to=""):
+        """Start the relays that are declared, and give them the section."""
+        mesh = self._mesh
         mesh.run(1)
         for relay in mesh.relays.values():
             relay.reload(replace(relay.settings, notify=NotifySettings(to=to, urls_file=self._path)))
