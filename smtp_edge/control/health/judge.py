@@ -68,7 +68,7 @@ EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.NAMED_HOSTS_OUT: (*(cause for cause, _ in EXIT_FAULTS.values()), Cause.SENDER_REFUSED, Cause.LINK_DOWN),
     Cause.THROTTLED: (Cause.EXIT_REFUSING,),
     Cause.SINK_FAILED: (Cause.SERVER_OUT,),
-    Cause.STATE_FILE: (Cause.QUEUE_FAILS,),
+    Cause.STATE_FILE: (Cause.QUEUE_FAILS, Cause.OVERLOADED),
     Cause.OVERLOADED: (Cause.QUEUE_FAILS,),
     Cause.REPLIES_OVERDUE: (Cause.QUEUE_FAILS,),
     Cause.ONE_COPY: (Cause.TAKEOVER_UNCLEAR,),

@@ -172,9 +172,9 @@ class Canaries:
         """Store the records, so that a host stays set aside and judged when all nodes start again."""
         report = CanaryReport(dict(self._records), known_keys=self._known_keys, outages=self.outages)
         if report != self._saved:
-            self._saved = report
             try:
                 await asyncio.to_thread(replace_file, path, report.encode().encode(), mode=0o600)
+                self._saved = report
                 self._context.problems.clear(Cause.STATE_FILE, FILE)
             except OSError as error:
                 self._context.problems.show(Cause.STATE_FILE, FILE, f"{path} cannot be written: {error.strerror}")
