@@ -399,7 +399,8 @@ def test_an_outage_shows_its_cause_first_and_draws_the_failed_links(folder: Path
 
 def test_a_link_that_is_down_names_its_node_and_an_empty_day_is_not_claimed_beside_a_rate(page: Page) -> None:
     texts = page.evaluate("""async () => {
-      const [{ showWorst }, { dayChart }] = await Promise.all(["findings", "drawings"].map(name => import(`./${name}.js`)));
+      const { showWorst } = await import("./findings.js");
+      const { dayChart } = await import("./drawings.js");
       const finding = { cause: "link-down", subject: "ses", level: "critical", nodes: ["mx2"], waiting: 0 };
       const shown = [showWorst({ findings: [finding], stops: [] }), dayChart({ periods: [] }, true)];
       return shown.map(item => JSON.stringify(item));

@@ -1,13 +1,17 @@
-"""Plays drawn days in the simulator, and compares the notices that arrive by mail with the faults that were played.
+"""Plays drawn days in the simulator, and compares the notices that arrive with the faults that were played.
 
-    python3 deploy/run.py bench notices [--seeds 1-100] [--fault NAME] [--show]
-    python3 deploy/run.py bench notices --calm 48
+    python3 deploy/run.py bench notices [--seeds 1-150] [--fault NAME] [--show]
+    python3 deploy/run.py bench notices --calm 48 [--cluster]
 
-The site has SES, SendGrid as a spare, canaries and a mailbox for notices. A day has one fault, which is one of
-`bench incidents`, or one of the canaries or their mailbox. A seed also draws one node or three, a period without mail,
-a spare with 100 messages a day, and up to two reloads or restarts. A day is wrong unless all of this holds:
+The site has SES, SendGrid as a spare, canaries, and a mailbox and a URL for notices.
 
-- A fault of which `health` has warned for five minutes, or for 20 if it is the mailbox's, is told. A blip is not.
+Two days of three have one fault of a provider: one of `bench incidents`, a rate limit, or one of the canaries or their
+mailbox. A seed also draws one node or three, a period without mail, a spare with 100 messages a day, and up to two
+reloads or restarts. Such a day is wrong unless all of this holds:
+
+- If SES has taken none of three or more good messages for 20 minutes, both targets have been told by then.
+- A day without a notice has one of the reasons that the summary lists, which are read from what was played.
+- A fault of which `health` has warned for five minutes is told; for 20 if it is a rate or the mailbox. A blip is not.
 - At most three notices arrive.
 - No RESOLVED is sent while the fault lasts. One is sent within 40 minutes of the evidence: a message after a total
   fault, 60 after a partial one, or two punctual canaries.
@@ -22,11 +26,19 @@ The exceptions are these:
 - "Mail now leaves through" is compared with the messages of the next two minutes only if there are at least two, and
   not during a partial fault, or just before a reload, a restart or the end of the fault.
 
+On every third day, one of three nodes is stopped, crashes, is unplugged, fills its disk, has an expiring certificate or
+a blocked link, or is stopped by plan. Most of these days have a second fault, of a node or of the providers. Then:
+
+- Each fault that lasts for 20 minutes is told by then at each target that is within reach. A planned stop is not told.
+- Each fault has at most three notices, of which the last says RESOLVED.
+- No notice tells of anything that was not played, or calls a fault resolved or better while it lasts.
+
 Canaries and the waiting times of notices are the product's own. To save CPU time, gossip and the periodic tasks of the
 nodes run less often (`SLOW_TIMERS_S`): notices are checked every 15 seconds instead of every two, for example.
 
 `--calm` plays hours with a daily digest, restarts, wrong addresses and blips of the mailbox, but no fault. No notice
-may come, and no mail may take the spare. The exit status is 1 if anything is wrong.
+may come, and no mail may take the spare. With `--cluster`, three nodes have reloads, reboots and rolling upgrades
+instead. The exit status is 1 if anything is wrong.
 """
 
 from __future__ import annotations
@@ -39,17 +51,31 @@ from functools import partial
 
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.runs import hush
-from tests.support.simulation.on_call_days import FAULTS, play_calm_hours, play_day
+from tests.support.simulation.node_days import NODE_FAULTS, NodeDay, play_calm_cluster, play_node_day
+from tests.support.simulation.on_call_days import FAULTS, Day, play_calm_hours, play_day
+
+
+def play(seed: int, name: str = "") -> Day | NodeDay:
+    """Play the day of a seed. Successive seeds take the faults in turn, unless one is named."""
+    thirds, rest = divmod(seed, 3)
+    names, number = (list(FAULTS), seed - thirds) if rest else (list(NODE_FAULTS), thirds)
+    name = name or names[number % len(names)]
+    return play_node_day(seed, name) if name in NODE_FAULTS else play_day(seed, name)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=parse_seeds, default="1-100", help="one seed, or FIRST-LAST")
-    parser.add_argument("--fault", choices=FAULTS, default="", help="play this fault on each day")
+    parser.add_argument("--seeds", type=parse_seeds, default="1-150", help="one seed, or FIRST-LAST")
+    parser.add_argument("--fault", choices=[*FAULTS, *NODE_FAULTS], default="", help="play this fault on each day")
     parser.add_argument("--show", action="store_true", help="print the days that are right too")
     parser.add_argument("--calm", type=int, metavar="HOURS", help="play so many hours without a fault")
+    parser.add_argument("--cluster", action="store_true", help="play the calm hours on three nodes")
     parser.add_argument("--jobs", type=int, help="the number of processes")
     options = parser.parse_args()
+    if options.calm and options.cluster:
+        titles = play_calm_cluster(options.calm, options.seeds[0])
+        print(f"{len(titles)} notices", *titles, sep="\n")
+        return int(bool(titles))
     if options.calm:
         calm = play_calm_hours(options.calm, options.seeds[0])
         print(f"{len(calm.titles)} notices, {calm.at_spare} messages at the spare, canaries: {calm.canaries}")
@@ -57,14 +83,19 @@ def main() -> int:
         return int(bool(calm.titles or calm.at_spare))
     wrong = 0
     counts: Counter[int] = Counter()
+    silent: Counter[str] = Counter()
     with ProcessPoolExecutor(options.jobs, initializer=hush) as pool:
-        days = pool.map(partial(play_day, name=options.fault), options.seeds)
+        days = pool.map(partial(play, name=options.fault), options.seeds)
         for seed, day in zip(options.seeds, days, strict=True):
             wrong += bool(day.mistakes)
             counts[sum(letter.arrives_at is not None for letter in day.letters)] += 1
+            if not (day.letters or day.posts):
+                silent[day.excuse or "no reason"] += 1
             if day.mistakes or options.show:
                 print(f"seed {seed}: {day.describe()}", flush=True)
     print("days by their number of notices:", ", ".join(f"{count}: {counts[count]}" for count in sorted(counts)))
+    for excuse, count in silent.most_common():
+        print(f"{count} days without a notice: {excuse}")
     print(f"{wrong} of {len(options.seeds)} days are wrong")
     return int(bool(wrong))
 

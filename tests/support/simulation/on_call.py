@@ -5,7 +5,9 @@ Canaries and notices keep their real times. So that hours take seconds, the peri
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import dataclasses
 import email
 import email.policy
 import random
@@ -13,6 +15,7 @@ import tempfile
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -20,14 +23,17 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.settings import GossipSettings
 from smtp_edge.config.sections.notify import NotifySettings
 from smtp_edge.config.toml_text import build_toml
 from smtp_edge.features.canary.mailbox import MailboxError
 from smtp_edge.features.canary.message import find_sighting
+from smtp_edge.node.node import Node
 from smtp_edge.setup.new_node.canary_section import build_canary_keys
 from smtp_edge.setup.new_node.new_configuration import ChosenProvider, SmartHostLogin, build_provider_exits
 from smtp_edge.simulation import HostReply, Mesh
+from smtp_edge.simulation import relay as simulated_relay
 from smtp_edge.simulation.gossip.world import GossipWorld
 from smtp_edge.testing.errors import LeftOutWarning
 from tests.support.simulation.constants import patch_constant
@@ -37,6 +43,7 @@ HOUR = 3600
 APP = "app@example.org"
 CANARY = "canary@example.org"
 OPERATOR = "ops@example.org"
+CHAT = "chat"
 PAUSED = "554 Message rejected: Sending paused for this account."
 SLOW_TIMERS_S = {
     "base.monitoring.overload_monitor.SAMPLE_S": 600,
@@ -61,7 +68,7 @@ SLOW_GOSSIP = GossipSettings(hello_s=15, silence_min_s=45, silence_max_s=60, pau
 
 
 class Letter(NamedTuple):
-    """A notice that a provider has accepted."""
+    """A notice that a provider or the chat has accepted."""
 
     sent_at: float
     arrives_at: float | None
@@ -79,6 +86,15 @@ class Site:
         self.dice = random.Random(seed)
         self.delay_s = defaultdict(lambda: lambda _to: 2.0)
         self.letters: list[Letter] = []
+        self.posts: list[Letter] = []
+        """The notices at the URL, if the site has one."""
+        self.submitted: list[float] = []
+        """When the application has submitted its messages."""
+        self.unplugged: set[str] = set()
+        self.free_bytes: dict[str, int] = {}
+        """The space that is left on the disks of some nodes."""
+        self.expiring: set[str] = set()
+        """The nodes whose listener has a certificate with ten days left."""
         self.taken: dict[str, list[float]] = defaultdict(list)
         """When each provider has accepted the application's mail."""
         self.canaries: dict[str, list[tuple[float, float | None]]] = defaultdict(list)
@@ -88,6 +104,7 @@ class Site:
         """The providers whose canaries go to the junk folder."""
         self._mailbox = []
         self._count = 0
+        self._build_world = simulated_relay.build_world
         self._record = mesh._record_arrival
         mesh._record_arrival = self._take
 
@@ -104,6 +121,7 @@ class Site:
     def send(self, to: str = "user{}@example.net", *, sender: str = APP, at: float | None = None) -> None:
         """Submit a message to the next node. `{}` becomes a number."""
         self._count += 1
+        self.submitted.append(self.mesh.now if at is None else at)
         names = list(self.mesh.relays)
         self.mesh.send(names[self._count % len(names)], to.format(self._count), sender=sender, at=at, fallback=names)
 
@@ -134,6 +152,44 @@ class Site:
             self.mesh.restart(name)
         self.mesh.run(5)
 
+    def unplug(self, name: str) -> None:
+        """Let a node run on without reaching anything."""
+        self.unplugged.add(name)
+        self.mesh.partition([name], [*(other for other in self.mesh.relays if other != name), "ses", "sendgrid"])
+
+    def plug_in(self, name: str) -> None:
+        """End that. It also ends the blocks of all links."""
+        self.unplugged.remove(name)
+        self.mesh.heal()
+        for other in list(self.unplugged):
+            self.unplug(other)
+
+    def build_world(self, relay, *arguments):
+        """Stand in for the simulator's `build_world`, to give a node the chat and a disk that can fill."""
+        world = self._build_world(relay, *arguments)
+
+        def read_machine(path):
+            free_bytes, *rest = world.read_machine(path)
+            return min(free_bytes, self.free_bytes.get(relay.name, free_bytes)), *rest
+
+        return dataclasses.replace(world, call_url=partial(self._post, relay.name), read_machine=read_machine)
+
+    def list_ends(self, node):
+        """Stand in for `Node.list_certificate_ends`."""
+        if node.settings.node.name not in self.expiring:
+            return ()
+        ends_at = simulated_relay.WALL_AT + timedelta(days=10)
+        return (CertificateEnd(CertificateKind.LISTENER, "submission", ends_at, timedelta(days=14)),)
+
+    async def _post(self, name, _url, notice):
+        if name in self.unplugged:
+            await asyncio.sleep(4)
+            return "the service does not answer, or refuses"
+        now = self.mesh.now
+        self.posts.append(Letter(now, now, CHAT, notice.title.removeprefix("smtpmesh "), notice.body))
+        await asyncio.sleep(1)
+        return ""
+
     def _take(self, host, job):
         to = job.envelope.recipients[0].address
         now = self.mesh.now
@@ -156,6 +212,8 @@ class Site:
         """Stand in for `Mailbox.visit`."""
         if self.mailbox_error is not None:
             raise self.mailbox_error
+        if getattr(asyncio.get_running_loop(), "name", "") in self.unplugged:
+            raise MailboxError("timed out")
         found = [(token, is_junk) for at, token, is_junk in self._mailbox if at <= self.mesh.now]
         self._mailbox = [item for item in self._mailbox if item[0] > self.mesh.now]
         return found
@@ -175,10 +233,15 @@ def _build_file(spare_limits, more, *, is_plain):
 
 
 @contextlib.contextmanager
-def open_site(*, seed=1, nodes=1, spare_limits=(), more="", is_plain=False) -> Iterator[Site]:
-    """Start a site. `more` is added to its cluster.toml. One that `is_plain` has no spare and no canaries."""
+def open_site(
+    *, seed=1, nodes=1, spare_limits=(), more="", is_plain=False, has_chat=False, timers_s=SLOW_TIMERS_S
+) -> Iterator[Site]:
+    """Start a site. `more` is added to its cluster.toml. One that `is_plain` has no spare and no canaries.
+
+    With `has_chat`, notices go to a URL too.
+    """
     with contextlib.ExitStack() as stack:
-        for name, seconds in SLOW_TIMERS_S.items():
+        for name, seconds in timers_s.items():
             stack.enter_context(patch_constant(name, seconds))
         stack.enter_context(
             mock.patch.object(GossipWorld, "converged", partial(GossipWorld.converged, settings=SLOW_GOSSIP))
@@ -189,6 +252,11 @@ def open_site(*, seed=1, nodes=1, spare_limits=(), more="", is_plain=False) -> I
         site = Site(mesh, seed)
         stack.enter_context(mock.patch("smtp_edge.features.canary.mailbox.Mailbox.visit", site.visit_mailbox))
         stack.enter_context(mock.patch("smtp_edge.features.canary.reader.MailboxReader._get_secret", _give_secret))
+        stack.enter_context(mock.patch.object(simulated_relay, "build_world", site.build_world))
+        stack.enter_context(mock.patch.object(Node, "list_certificate_ends", lambda node: site.list_ends(node)))
+        urls_file = file.with_name("notify.urls")
+        urls_file.write_text("json://chat.example.org/hook\n")
+        notify = NotifySettings(to=OPERATOR, urls_file=urls_file if has_chat else None)
         mesh.host("ses", reply_delay_s=0.2)
         if not is_plain:
             mesh.host("sendgrid", reply_delay_s=0.2, limits=spare_limits)
@@ -200,7 +268,7 @@ def open_site(*, seed=1, nodes=1, spare_limits=(), more="", is_plain=False) -> I
             canary = relay.settings.canary
             if not is_plain:
                 canary = replace(canary, imap="imaps://imap.example.org", oauth="stand-in")
-            relay.reload(replace(relay.settings, canary=canary, notify=NotifySettings(to=OPERATOR)))
+            relay.reload(replace(relay.settings, canary=canary, notify=notify))
         mesh.run(1)
         yield site
 

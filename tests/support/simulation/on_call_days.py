@@ -20,9 +20,14 @@ from tests.support.simulation.on_call import CANARY, HOUR, MINUTE, PAUSED, Lette
 BEGIN = 12 * MINUTE
 """When the fault begins. Both providers have delivered their first canaries by then."""
 NOTICES_MAX = 3
+DUE_S = 20 * MINUTE
+"""Trouble that has lasted this long must have been told, whatever `health` says."""
+MESSAGES_MIN = 3
+"""Trouble with mail counts if it has met so many good messages."""
+MOVED_SHARE_MAX = 0.15
+"""Nobody need hear of a host that leaves less than this share of the mail to the spare, which delivers it at once."""
 TOLD_S = 5 * MINUTE
 """A warning that `health` has shown for this long must have been told. The waiting time is up to two minutes."""
-MAILBOX_TOLD_S = 20 * MINUTE
 RESOLVED_S = 40 * MINUTE
 RUN = 60
 """So many accepted messages in a row show the end of a partial fault."""
@@ -30,6 +35,7 @@ SETTLE_S = 12 * MINUTE
 """How long a day goes on after its RESOLVED, or after a fault that nobody has noticed."""
 AFTER_MAX_S = 4 * HOUR
 DENIED = "554 Access denied: User smtp is not authorized to perform ses:SendRawEmail"
+TOO_FAST = "450 4.2.1 You are sending too many emails too fast."
 LISTED = "550 5.7.1 Service unavailable, Client host [192.0.2.41] blocked using Spamhaus"
 
 
@@ -47,6 +53,10 @@ class Fault:
     """True if nobody should hear of it."""
     may_seem_over: bool = False
     """True if its evidence can come by chance while it lasts, which is a limit that the manual states."""
+    told_s: float = TOLD_S
+    """For how long `health` may warn of it before it is told."""
+    is_of_canaries: bool = False
+    """True if the application's mail does not meet it."""
     lasts_s: tuple[float, float] = (25 * MINUTE, 70 * MINUTE)
     more: str = ""
 
@@ -158,14 +168,17 @@ FAULTS = {
     "listed": Fault(get_listed(1.0), delisting, more="\n[feedback]\n"),
     "partly-listed": Fault(get_listed(0.3), delisting, lasts_s=(HOUR, 1.5 * HOUR), more="\n[feedback]\n"),
     # Further ones that concern notices.
-    "suppressed": Fault(deliver(lambda _, to, __: None if to == CANARY else 2), punctual_canaries),
-    "canaries-refused": Fault(refuse("rcpt", "550 5.1.1 No such user", recipient=CANARY), punctual_canaries),
+    "suppressed": Fault(deliver(lambda _, to, __: None if to == CANARY else 2), punctual_canaries, is_of_canaries=True),
+    "canaries-refused": Fault(
+        refuse("rcpt", "550 5.1.1 No such user", recipient=CANARY), punctual_canaries, is_of_canaries=True
+    ),
     "every-third": Fault(refuse("dot", DENIED, 1 / 3), run_of_mail, lasts_s=(40 * MINUTE, 100 * MINUTE)),
-    "junk": Fault(sort_into_junk, punctual_canaries),
-    "mailbox": Fault(close_mailbox(is_login=False), at_once, subject="canary"),
+    "junk": Fault(sort_into_junk, punctual_canaries, is_of_canaries=True),
+    "mailbox": Fault(close_mailbox(is_login=False), at_once, subject="canary", told_s=DUE_S),
     "mailbox-blip": Fault(close_mailbox(is_login=False), at_once, is_blip=True, lasts_s=(50, 10 * MINUTE)),
     "login-blip": Fault(close_mailbox(is_login=True), at_once, is_blip=True, lasts_s=(16, 60)),
     "one-junk": Fault(sort_into_junk, at_once, is_blip=True, lasts_s=(280, 280)),
+    "rate": Fault(refuse("rcpt", TOO_FAST), any_mail, told_s=DUE_S),
 }
 
 
@@ -184,6 +197,9 @@ class Day:
     """The longest time for which `health` has warned of the fault's subject."""
     has_spent_spare: bool = False
     letters: list[Letter] = field(default_factory=list)
+    posts: list[Letter] = field(default_factory=list)
+    excuse: str = ""
+    """Why nobody need hear of the fault, or an empty string."""
     mistakes: list[str] = field(default_factory=list)
 
     @property
@@ -191,13 +207,14 @@ class Day:
         return FAULTS[self.name]
 
     def describe(self) -> str:
-        quiet = "-".join(map(_show, self.quiet))
-        orders = "".join(f", {order} at {_show(at)}" for at, order in self.orders)
+        quiet = "-".join(map(show_time, self.quiet))
+        orders = "".join(f", {order} at {show_time(at)}" for at, order in self.orders)
         spare = ", a small spare" if self.has_small_spare else ""
-        lines = [f"{self.name} {_show(BEGIN)}-{_show(self.end)}, {self.nodes} nodes, no mail {quiet}{spare}{orders}"]
+        period = f"{show_time(BEGIN)}-{show_time(self.end)}"
+        lines = [f"{self.name} {period}, {self.nodes} nodes, no mail {quiet}{spare}{orders}"]
         for letter in self.letters:
             lost = " (lost)" if letter.arrives_at is None else ""
-            lines.append(f"    {_show(letter.sent_at)} by {letter.host}{lost}: {letter.title}")
+            lines.append(f"    {show_time(letter.sent_at)} by {letter.host}{lost}: {letter.title}")
         return "\n".join([*lines, *(f"  wrong: {mistake}" for mistake in self.mistakes)])
 
 
@@ -218,10 +235,13 @@ def play_day(seed: int, name: str = "") -> Day:
     """Play the day of a seed, and return it with its mistakes."""
     day = draw_day(seed, name)
     limits = ["100/day"] if day.has_small_spare else []
-    with open_site(seed=seed, nodes=day.nodes, spare_limits=limits, more=day.fault.more) as site:
+    with open_site(seed=seed, nodes=day.nodes, spare_limits=limits, more=day.fault.more, has_chat=True) as site:
         _run(day, site)
         day.letters = site.letters
-        day.mistakes = [*_check_told(day, site), *_check_end(day, site), *_check_ways(day, site)]
+        day.posts = site.posts
+        day.excuse = _find_excuse(day, site)
+        checks = (_check_told, _check_due, _check_end, _check_ways)
+        day.mistakes = [text for check in checks for text in check(day, site)]
     return day
 
 
@@ -274,14 +294,61 @@ def _is_over(day, site):
 
 
 def _check_told(day, site) -> Iterator[str]:
-    if day.fault.is_blip and site.letters:
+    if day.fault.is_blip and (site.letters or site.posts):
         yield "a blip is told"
-    told_s = TOLD_S if day.fault.subject == "ses" else MAILBOX_TOLD_S
     warnings = [item for item in _list_own(day, site.notices) if not item.title.startswith("RESOLVED")]
-    if day.warned_s >= told_s and not (warnings or day.fault.is_blip):
+    if day.warned_s >= day.fault.told_s and not (warnings or day.fault.is_blip):
         yield f"health has warned for {day.warned_s / MINUTE:.0f} minutes, and no warning has arrived"
-    if len(site.notices) > NOTICES_MAX * (1 + day.has_spent_spare):
-        yield f"{len(site.notices)} notices have arrived"
+    if (count := max(len(site.notices), len(site.posts))) > NOTICES_MAX * (1 + day.has_spent_spare):
+        yield f"{count} notices have arrived"
+
+
+def _check_due(day, site) -> Iterator[str]:
+    """Compare the notices at each target with what was played, whatever `health` has said."""
+    due_at = _find_due_at(day, site)
+    for target, notices in (("mailbox", site.notices), ("chat", site.posts)):
+        own = _list_own(day, notices)
+        told_at = min((item.arrives_at for item in own if not item.title.startswith("RESOLVED")), default=math.inf)
+        if told_at > due_at:
+            yield f"ses has taken no mail for 20 minutes at {show_time(due_at)}, and the {target} has not heard"
+        elif not (own or day.excuse):
+            yield f"the {target} has not heard, and there is no reason why it need not"
+
+
+def _find_due_at(day, site) -> float:
+    """Return when SES has first taken none of enough good messages for `DUE_S` of its fault; infinite if never."""
+    for first in sorted(at for at in site.submitted if BEGIN <= at <= day.end - DUE_S):
+        last = first + DUE_S
+        is_tested = sum(first <= at <= last for at in site.submitted) >= MESSAGES_MIN
+        if is_tested and not any(first <= at <= last for at in site.taken["ses"]):
+            return last
+    return math.inf
+
+
+def _find_excuse(day, site) -> str:
+    """Return why nobody need hear of the day's fault, or an empty string. It is read from what was played."""
+    fault = day.fault
+    sent = _count_during(day, site.submitted)
+    if fault.is_blip:
+        return "a blip"
+    if fault.subject != "ses":
+        return ""
+    if fault.is_of_canaries:
+        canaries = _count_during(day, (at for at, _ in site.canaries["ses"]))
+        return "it met no mail, and at most one canary" if canaries <= 1 and sent < RUN else ""
+    if sent < MESSAGES_MIN:
+        return "it met fewer than three messages"
+    if fault.may_seem_over:
+        return "most canaries arrived, so the loss went unnoticed (a limit that the manual states)"
+    is_in_smtp = fault.find_evidence is run_of_mail
+    is_harmless = is_in_smtp and not site.mesh.bounced and site.mesh.delay_s(100) < TOLD_S
+    if is_harmless and _count_during(day, site.taken["sendgrid"]) < MOVED_SHARE_MAX * sent:
+        return "the spare took under 15 % of the mail, and none was late"
+    return ""
+
+
+def _count_during(day, times) -> int:
+    return sum(BEGIN <= at < day.end for at in times)
 
 
 def _check_end(day, site) -> Iterator[str]:
@@ -292,7 +359,7 @@ def _check_end(day, site) -> Iterator[str]:
     evidence_at = day.fault.find_evidence(site, day.end)
     is_overdue = site.mesh.now > evidence_at + RESOLVED_S
     if own and is_overdue and (own[-1] not in ends or own[-1].sent_at > evidence_at + RESOLVED_S):
-        yield f"no RESOLVED within 40 minutes of the evidence at {_show(evidence_at)}"
+        yield f"no RESOLVED within 40 minutes of the evidence at {show_time(evidence_at)}"
     is_whole = all(delay_s is not None for _, delay_s in site.canaries["ses"])
     has_all_arrived = (
         is_whole and ends and all(at + s < ends[-1].sent_at - MINUTE for at, s in site.canaries["ses"][:-2])
@@ -314,7 +381,7 @@ def _check_ways(day, site) -> Iterator[str]:
         goes_elsewhere = sum(counts.values()) >= 2 and not counts.get(way[1]) and not is_changing
         is_stopped = way[1] == "ses" and day.fault.stops_mail and BEGIN < at < day.end
         if is_stopped or goes_elsewhere:
-            yield f"at {_show(at)} mail does not leave through {way[1]}"
+            yield f"at {show_time(at)} mail does not leave through {way[1]}"
 
 
 class Calm(NamedTuple):
@@ -346,5 +413,5 @@ def play_calm_hours(hours: int, seed: int) -> Calm:
         return Calm(site.titles, len(site.taken["sendgrid"]), canaries)
 
 
-def _show(at):
+def show_time(at):
     return f"{at // HOUR:.0f}:{at % HOUR // MINUTE:02.0f}"
