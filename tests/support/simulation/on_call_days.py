@@ -342,8 +342,8 @@ def _find_excuse(day, site) -> str:
         return "most canaries arrived, so the loss went unnoticed (a limit that the manual states)"
     is_in_smtp = fault.find_evidence is run_of_mail
     is_harmless = is_in_smtp and not site.mesh.bounced and site.mesh.delay_s(100) < TOLD_S
-    if is_harmless and _count_during(day, site.taken["sendgrid"]) < MOVED_SHARE_MAX * sent:
-        return "the spare took under 15 % of the mail, and none was late"
+    if is_harmless and _count_during(day, site.taken["sendgrid"]) < max(MESSAGES_MIN, MOVED_SHARE_MAX * sent):
+        return "the spare took under 15 % of the mail or under three messages, and none was late"
     return ""
 
 
