@@ -44,6 +44,8 @@ class LastMove(NamedTuple):
 class _Refusal(NamedTuple):
     recipient: str
     reply: str
+    was_out: bool
+    """Whether the host took no such mail at all at the time."""
 
 
 class _Move(NamedTuple):
@@ -103,7 +105,8 @@ class PartialFailovers:
         for recipient, reply, reading in zip(claim.delivery.recipients, result.replies, result.readings, strict=False):
             if reading is not None and _counts(reading) and not result.own_reply:
                 refusals = self._refused.setdefault(claim.delivery.queue_id, {})
-                refusals[hop] = _Refusal(recipient.address, tidy_line(str(reply)))
+                was_out = self._is_out(hop, claim.delivery.class_id)
+                refusals[hop] = _Refusal(recipient.address, tidy_line(str(reply)), was_out)
                 if len(self._refused) > REFUSED_MAX:
                     del self._refused[next(iter(self._refused))]
                 return True
@@ -118,7 +121,7 @@ class PartialFailovers:
         for hop, refusal in self._refused.pop(delivery.queue_id).items():
             if refusal.recipient not in taken:
                 self._refused.setdefault(delivery.queue_id, {})[hop] = refusal
-            elif hop != taker and not self._is_out(hop, delivery.class_id):
+            elif hop != taker and not (refusal.was_out or self._is_out(hop, delivery.class_id)):
                 host = self._hosts[hop.name]
                 host.open_minute(self._now()).moved += 1
                 host.moves.append(_Move(self._now(), refusal.reply, name))

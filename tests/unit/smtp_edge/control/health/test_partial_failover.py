@@ -95,3 +95,13 @@ def test_the_finding_ends_after_an_hour_or_when_the_host_takes_mail_again(bench,
     bench.now = after_s
     bench.send(taken, ("ses", OK))
     assert len(bench.texts) == count
+
+
+def test_mail_that_has_waited_for_the_end_of_an_outage_of_all_hosts_has_not_moved():
+    bench = Bench()
+    bench.is_out = True
+    bench.send(20, ("ses", DENIED))
+    bench.is_out = False
+    bench._numbers = itertools.count()
+    bench.send(20, ("spare", OK))
+    assert bench.texts == []
