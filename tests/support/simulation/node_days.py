@@ -95,7 +95,7 @@ NODE_FAULTS = {
 }
 FAULTS = NODE_FAULTS | {
     "paused": Fault(refuse(PAUSED, "ses"), r"\bses (refuses|has refused)"),
-    "rate": Fault(refuse(TOO_FAST, "ses"), r"\bses has refused all mail"),
+    "rate": Fault(refuse(TOO_FAST, "ses"), r"\bses (has refused all mail|refuses canaries)"),
     "no-way-out": Fault(
         refuse(PAUSED, "ses", "sendgrid"), r"\b(ses|sendgrid) (refuses|has refused)", closes_mailbox=True
     ),
@@ -153,8 +153,8 @@ def draw_node_day(seed: int, name: str) -> NodeDay:
     first = Episode(name, node, BEGIN, BEGIN + dice.uniform(*FAULTS[name].lasts_s))
     if dice.random() < 1 / 3:
         return NodeDay([first], has_mail=dice.random() < 0.5)
-    # The end of an unplugging would end the block of a link too.
-    apart = {"unplugged": "blocked-link", "blocked-link": "unplugged"}.get(name)
+    # The end of an unplugging would end the block of a link too, and a node cannot save a drain on a full disk.
+    apart = {"unplugged": "blocked-link", "blocked-link": "unplugged", "full-disk": "maintenance"}.get(name)
     second_name = dice.choice([item for item in FAULTS if item not in (name, apart)])
     second = FAULTS[second_name]
     is_at_same_node = second.is_absence and not first.fault.is_absence and dice.random() < 0.7
@@ -216,10 +216,16 @@ def _list_lines(notices: Sequence[Letter]) -> list[Line]:
 
 
 def _list_open(day, notices) -> list[Episode]:
-    """Return the faults whose last notice is a warning."""
+    """Return the faults whose last notice is a warning. Two faults of SES may have one RESOLVED."""
     lines = _list_lines(notices)
-    told = ((episode, [line for line in lines if episode.is_told_by(line.text)]) for episode in day.episodes)
-    return [episode for episode, own in told if own and not own[-1].is_end]
+    ses_ended_at = max((line.at for line in lines if line.is_end and re.search(r"\bses\b", line.text)), default=0)
+    still_open = []
+    for episode in day.episodes:
+        own = [line for line in lines if episode.is_told_by(line.text)]
+        has_joint_end = episode.name == "blocked-link" and ses_ended_at >= episode.end
+        if own and not (own[-1].is_end or has_joint_end):
+            still_open.append(episode)
+    return still_open
 
 
 def _check(day, notices, *, is_mailbox) -> Iterator[str]:
