@@ -437,10 +437,12 @@ def _find_overdue(members: Sequence[Member]) -> Iterator[Finding]:
     A member is not missed if another with its machine's name runs or was drained. It is then a worker that was removed
     from the configuration, or a node that was set up anew.
     """
-    excused = {member.machine or member.name for member in members if member.state not in AWAY or member.is_draining}
+    accounted_for = (member for member in members if member.state not in AWAY or member.is_draining)
+    excused = {member.machine or member.name for member in accounted_for}
     for member in members:
         is_overdue = member.state is MemberState.LEFT and member.since_s >= RESTART_S
-        if is_overdue and not member.waiting and (member.machine or member.name) not in excused:
+        is_excused = (member.machine or member.name) in excused
+        if is_overdue and not (member.waiting or is_excused):
             text = f"stopped: {member.name} (for over {duration(RESTART_S)}, without a drain)"
             yield replace(_build_finding(Cause.NODE_STOPPED, member.name, text), variant=Variant.OVERDUE)
 
