@@ -136,7 +136,7 @@ def test_each_node_decides_what_its_peers_may_do(relays: list[Relay], line: str,
         drained = ask(a, "host", "drain", "up")
         assert drained.exit_code == 1
         assert "not reached: relay-b, which may go on using up" in drained.stderr
-        text = "up is drained on relay-a, relay-c but in use on relay-b"
+        text = "up is drained on relay-a and relay-c but in use on relay-b"
         wait_until(lambda: text in ask(a, "health").stdout, 30, "gossip has spread the drains")
     wait_until(lambda: "host up since" in ask(b, "status").stdout, 30, "the relay takes the order with its new setting")
     assert ask(b, "host", "undrain", "up").exit_code == 0
