@@ -9,7 +9,7 @@
     bar         before a delivery is routed, for recipients that fail  suppressed addresses
     mark        before an attempt, for header fields to add            feedback
     exits       for the attempts at an exit that is not SMTP           provider APIs
-    attempted   when an attempt has ended                              feedback, partial failovers
+    attempted   when an attempt has ended                              feedback, health
     settling    before an outcome is stored, to add to its commit      delivery events
     released    when an operator releases held messages                mail that crashes the node
     adopted     when the node has taken over mail of a dead node       sender stops

@@ -44,8 +44,8 @@ class LastMove(NamedTuple):
 class _Refusal(NamedTuple):
     recipient: str
     reply: str
-    was_out: bool
-    """Whether the host took no such mail at all at the time."""
+    was_out: bool = False
+    """Whether the host took no such mail at all when it first refused the message."""
 
 
 class _Move(NamedTuple):
@@ -78,7 +78,7 @@ class _Host:
 class PartialFailovers:
     """The counts of one node. `is_out` says whether a host takes no mail of a class, which has its own finding."""
 
-    def __init__(self, now: Callable[[], float], is_out: Callable[[Hop, str], bool]) -> None:
+    def __init__(self, now: Callable[[], float], is_out: Callable[[Hop, str, float], bool]) -> None:
         self._now = now
         self._is_out = is_out
         self._hosts = defaultdict[str, _Host](_Host)
@@ -97,15 +97,19 @@ class PartialFailovers:
         is_refused = result.reading is not None and self._remember(hop, claim, result)
         if (is_accepted or is_refused) and not is_repeat:
             host = self._hosts[hop.name]
-            host.open_minute(self._now()).offered += 1
+            now = self._now()
+            host.open_minute(now).offered += 1
             host.taken_since_move += not is_refused
+            if is_refused and self._is_out(hop, claim.delivery.class_id, now):
+                refusals = self._refused[claim.delivery.queue_id]
+                refusals[hop] = refusals[hop]._replace(was_out=True)
 
     def _remember(self, hop: Hop, claim: Claim, result: AttemptResult) -> bool:
         """Remember the first refusal of an attempt that counts, and return True if there is one."""
         for recipient, reply, reading in zip(claim.delivery.recipients, result.replies, result.readings, strict=False):
             if reading is not None and _counts(reading) and not result.own_reply:
                 refusals = self._refused.setdefault(claim.delivery.queue_id, {})
-                was_out = self._is_out(hop, claim.delivery.class_id)
+                was_out = hop in refusals and refusals[hop].was_out
                 refusals[hop] = _Refusal(recipient.address, tidy_line(str(reply)), was_out)
                 if len(self._refused) > REFUSED_MAX:
                     del self._refused[next(iter(self._refused))]
@@ -121,7 +125,7 @@ class PartialFailovers:
         for hop, refusal in self._refused.pop(delivery.queue_id).items():
             if refusal.recipient not in taken:
                 self._refused.setdefault(delivery.queue_id, {})[hop] = refusal
-            elif hop != taker and not (refusal.was_out or self._is_out(hop, delivery.class_id)):
+            elif hop != taker and not (self._is_out(hop, delivery.class_id, self._now()) or refusal.was_out):
                 host = self._hosts[hop.name]
                 host.open_minute(self._now()).moved += 1
                 host.moves.append(_Move(self._now(), refusal.reply, name))

@@ -27,12 +27,13 @@ SHOWN_MAX_S = 3600.0
 
 
 class _Run(NamedTuple):
-    """The refusals of one host since it last accepted a message."""
+    """The refusals of one host since it last accepted a message. Their times are Unix seconds, as notices need them."""
 
-    first_at: float
-    last_at: float
-    failure: Failure
+    first_s: float
+    last_s: float
     reply: str
+    accepted_at: float | None
+    """What `find_accepted_at` returned at the first refusal. The run ends when that changes."""
 
 
 class RateRefusals:
@@ -41,10 +42,7 @@ class RateRefusals:
     `find_accepted_at` returns when a host last accepted any message, such as a canary, or None if it is not in use.
     """
 
-    def __init__(
-        self, now: Callable[[], float], clock: Callable[[], datetime], find_accepted_at: Callable[[Hop], float | None]
-    ) -> None:
-        self._now = now
+    def __init__(self, clock: Callable[[], datetime], find_accepted_at: Callable[[Hop], float | None]) -> None:
         self._clock = clock
         self._find_accepted_at = find_accepted_at
         self._runs: dict[Hop, _Run] = {}
@@ -55,28 +53,29 @@ class RateRefusals:
             return
         if result.reading is None or not _is_limit_of_host(result.reading):
             return
-        now = self._now()
-        run = self._find_run(hop)
-        failure = Failure(self._clock().timestamp())
-        self._runs[hop] = _Run(run.first_at if run else now, now, failure, result.reason or str(result.reply))
+        now_s = self._clock().timestamp()
+        run = self._find_run(hop, now_s)
+        reply = result.reason or str(result.reply)
+        self._runs[hop] = _Run(run.first_s if run else now_s, now_s, reply, self._find_accepted_at(hop))
 
     def list_findings(self) -> Iterator[Finding]:
         """Yield a warning for each host that has refused all mail for `LONG_PAUSE_S`, and has done so lately."""
+        now_s = self._clock().timestamp()
         for hop in self._runs:
-            run = self._find_run(hop)
+            run = self._find_run(hop, now_s)
             if run is None:
                 continue
-            lasted_s = run.last_at - run.first_at
-            if lasted_s >= LONG_PAUSE_S and self._now() - run.last_at < max(lasted_s, SHOWN_MIN_S):
+            lasted_s = run.last_s - run.first_s
+            if lasted_s >= LONG_PAUSE_S and now_s - run.last_s < max(lasted_s, SHOWN_MIN_S):
                 yield _describe(hop.name, run)
 
-    def _find_run(self, hop: Hop) -> _Run | None:
+    def _find_run(self, hop: Hop, now_s: float) -> _Run | None:
         """Return the run of a host, unless it has ended."""
         run = self._runs.get(hop)
         accepted_at = self._find_accepted_at(hop)
-        if run is None or accepted_at is None or accepted_at >= run.first_at:
+        if run is None or accepted_at is None or accepted_at != run.accepted_at:
             return None
-        return run if self._now() - run.last_at < SHOWN_MAX_S else None
+        return run if now_s - run.last_s < SHOWN_MAX_S else None
 
 
 def _is_limit_of_host(reading: Reading) -> bool:
@@ -84,5 +83,6 @@ def _is_limit_of_host(reading: Reading) -> bool:
 
 
 def _describe(name: str, run: _Run) -> Finding:
-    text = f"{name} has refused all mail for {duration(run.last_at - run.first_at)} because of a limit: {run.reply}"
-    return Finding(Cause.EXIT_REFUSING, name, WARNING, tidy_line(text), variant=Variant.RATE, failures=(run.failure,))
+    text = f"{name} has refused all mail for {duration(run.last_s - run.first_s)} because of a limit: {run.reply}"
+    failures = (Failure(run.last_s),)
+    return Finding(Cause.EXIT_REFUSING, name, WARNING, tidy_line(text), variant=Variant.RATE, failures=failures)

@@ -22,7 +22,9 @@ TOO_FAST = Reply(450, "You are sending too many emails too fast.")
 def find(refused_at, now, *, accepted_at=-math.inf, reply=TOO_FAST, hop="host:ses", **keys):
     """Let a hop refuse mail at these times, and return the findings at the time `now`."""
     times = [0]
-    refusals = RateRefusals(lambda: times[-1], lambda: datetime.fromtimestamp(times[-1], UTC), lambda _: accepted_at)
+    refusals = RateRefusals(
+        lambda: datetime.fromtimestamp(times[-1], UTC), lambda _: accepted_at if times[-1] else -math.inf
+    )
     reading = dataclasses.replace(SHIPPED_READER.read(reply, Stage.RCPT, ReplyContext()), **keys)
     result = AttemptResult(OutcomeKind.HOP_TEMPFAIL, (reply,), reply=reply, reading=reading)
     for at in refused_at:
