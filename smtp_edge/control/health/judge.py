@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from gossip.status import MemberState
 from router.class_ids import DIRECT_PREFIX, name_route
 from router.decision import HopState
-from smtp_edge.base.monitoring.amounts import count_deliveries, count_of, duration
+from smtp_edge.base.monitoring.amounts import count_deliveries, count_of, duration, join_with_and
 from smtp_edge.base.monitoring.findings import (
     CRITICAL,
     DNS_SUBJECT,
@@ -68,13 +68,15 @@ EFFECT_OF: Mapping[str, Sequence[Cause]] = {
     Cause.NAMED_HOSTS_OUT: (*(cause for cause, _ in EXIT_FAULTS.values()), Cause.SENDER_REFUSED, Cause.LINK_DOWN),
     Cause.THROTTLED: (Cause.EXIT_REFUSING,),
     Cause.SINK_FAILED: (Cause.SERVER_OUT,),
-    Cause.STATE_FILE: (Cause.QUEUE_FAILS,),
+    Cause.STATE_FILE: (Cause.QUEUE_FAILS, Cause.OVERLOADED),
     Cause.OVERLOADED: (Cause.QUEUE_FAILS,),
     Cause.REPLIES_OVERDUE: (Cause.QUEUE_FAILS,),
     Cause.ONE_COPY: (Cause.TAKEOVER_UNCLEAR,),
     Cause.TAKEOVER_BLOCKED: (Cause.NODE_UNREACHABLE, Cause.NODE_STOPPED),
 }
 """The findings that are shown as a part of another one, if that has one of these causes."""
+NAME_NO_CAUSE = (Cause.MAIL_REFUSED, Cause.STATE_FILE)
+"""The effects whose subject says nothing about their cause."""
 SAID_ONCE = (Cause.EXIT_REFUSING, Cause.EXIT_UNTESTED)
 """The causes that several parts of a node report in the same words. The router's text comes first, and is kept."""
 DIFFERENCES = (Cause.CONFIGURATION_DIFFERS, Cause.DRAINS_DIFFER, Cause.VERSIONS_DIFFER)
@@ -95,6 +97,8 @@ OF_MACHINES = (
 """The causes that the workers of a machine share, because they have one disk, one file and the same neighbours."""
 LINK_DOWN_S = 20.0
 """A link is reported when it has failed for this long while gossip reached its peer, which rules out a restart."""
+RESTART_S = 300.0
+"""A node that was stopped without a drain is missed after this time, even if it has left no mail behind."""
 TOGETHER_S = 0.2
 """Nodes that became unreachable within this time were lost together, as all are when this node's last session ends."""
 
@@ -112,11 +116,13 @@ def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]
         *(problem for problem in facts.problems if problem.cause not in SAID_ONCE),
         *_judge_queue(facts, bounds),
         *_judge_members(facts.members),
+        *_find_overdue(facts.members),
         *map(_describe_unmet_seed, facts.unmet_seeds),
         *_compare_members([member for member in facts.members if member.state not in AWAY], facts),
     ]
     findings += list(_list_unsaid(facts.problems, findings))
     findings += list(_judge_quiet_faults(facts, findings))
+    findings += list(_list_unsaid(facts.rate_refusals, findings))
     named = (replace(finding, subject=finding.subject or facts.name, nodes=(facts.name,)) for finding in findings)
     return merge_findings(_bound(list(_join_nodes(_fold_effects(merge_findings(named)), facts))))
 
@@ -267,7 +273,7 @@ def _describe_yielding(host: Yielding) -> Finding:
 
 
 def _describe_silent_domains(host: str, domains: Sequence[str]) -> Finding:
-    return _build_finding(Cause.EXIT_HANGS, host, f"{host} leaves mail unanswered for {', '.join(domains)}")
+    return _build_finding(Cause.EXIT_HANGS, host, f"{host} leaves mail unanswered for {join_with_and(domains)}")
 
 
 def _add_reason(text: str, exits: Sequence[Exit]) -> str:
@@ -317,10 +323,12 @@ def _brings_about(cause: Finding, effect: Finding) -> bool:
     """Return True if one finding explains another.
 
     Both must have the same subject, unless the effect's subject says nothing about its cause. The queue `mx1` counts
-    as the same subject as `mx1-1`, which is the name of its node's first worker.
+    as the same subject as `mx1-1`, which is the name of its node's first worker. A refusal because of a rate
+    explains nothing, because it comes and goes with the host's period of counting.
     """
-    names_no_cause = effect.cause in (Cause.MAIL_REFUSED, Cause.STATE_FILE)
-    is_alike = names_no_cause or cause.subject in (effect.subject, f"{effect.subject}-1")
+    if cause.variant is Variant.RATE:
+        return False
+    is_alike = effect.cause in NAME_NO_CAUSE or cause.subject in (effect.subject, f"{effect.subject}-1")
     return is_alike and cause.cause in EFFECT_OF[effect.cause]
 
 
@@ -355,7 +363,7 @@ def _judge_node(facts: HealthInputs) -> Iterator[Finding]:
         yield _build_finding(Cause.WOULD_NOT_START, "", f"the next start would fail: {facts.start_mistakes[0]}")
     if facts.needs_restart:
         yield _build_finding(
-            Cause.RESTART_NEEDED, "", f"changed settings need a restart: {', '.join(facts.needs_restart)}"
+            Cause.RESTART_NEEDED, "", f"changed settings need a restart: {join_with_and(facts.needs_restart)}"
         )
     if facts.drained_by is not None:
         yield _build_finding(Cause.DRAINING, "", f"draining, by {facts.drained_by}")
@@ -411,7 +419,7 @@ def _judge_members(members: Sequence[Member]) -> Iterator[Finding]:
 
 
 def _describe_member(member: Member) -> Finding | None:
-    """Return why another node takes no mail, or None. One that has left is missed only if it has left mail behind."""
+    """Return why another node takes no mail, or None. One that has left counts only if it has left mail behind."""
     name = member.name
     mail = f" ({count_deliveries(member.waiting)} waited there)" if member.waiting else ""
     if member.state is MemberState.UNREACHABLE:
@@ -422,6 +430,22 @@ def _describe_member(member: Member) -> Finding | None:
     if member.is_overloaded:
         return _build_finding(Cause.OVERLOADED, name, f"{name} takes no mail")
     return _build_finding(Cause.DRAINING, name, f"{name} is draining") if member.is_draining else _describe_link(member)
+
+
+def _find_overdue(members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield the nodes that were stopped without mail and without a drain, and have not come back.
+
+    A member is not missed if another with its machine's name runs or was drained. It is then a worker that was removed
+    from the configuration, or a node that was set up anew.
+    """
+    accounted_for = (member for member in members if member.state not in AWAY or member.is_draining)
+    excused = {member.machine or member.name for member in accounted_for}
+    for member in members:
+        is_overdue = member.state is MemberState.LEFT and member.since_s >= RESTART_S
+        is_excused = (member.machine or member.name) in excused
+        if is_overdue and not (member.waiting or is_excused):
+            text = f"stopped: {member.name} (for over {duration(RESTART_S)}, without a drain)"
+            yield replace(_build_finding(Cause.NODE_STOPPED, member.name, text), variant=Variant.OVERDUE)
 
 
 def _describe_unmet_seed(address: str) -> Finding:
@@ -501,8 +525,8 @@ def _compare_members(members: Sequence[Member], facts: HealthInputs) -> Iterator
 def _compare_drains(members: Sequence[Member], level: Level) -> Iterator[Finding]:
     """Yield a finding for each smart host that is drained on some nodes and in use on others."""
     for host in sorted({host for member in members for host in member.drains}):
-        drained = ", ".join(member.name for member in members if member.drains.get(host))
-        using = ", ".join(member.name for member in members if member.drains.get(host) is False)
+        drained = join_with_and(member.name for member in members if member.drains.get(host))
+        using = join_with_and(member.name for member in members if member.drains.get(host) is False)
         if drained and using:
             text = f"smart host {host} is drained on {drained} but in use on {using}"
             yield _build_finding(Cause.DRAINS_DIFFER, host, text, level)

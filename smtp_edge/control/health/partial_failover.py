@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from router.decision import ACCEPTED, Hop, HopKind
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
+from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.core.queue.entry import Claim
@@ -43,6 +44,8 @@ class LastMove(NamedTuple):
 class _Refusal(NamedTuple):
     recipient: str
     reply: str
+    was_out: bool = False
+    """Whether the host took no such mail at all when it first refused the message."""
 
 
 class _Move(NamedTuple):
@@ -75,7 +78,7 @@ class _Host:
 class PartialFailovers:
     """The counts of one node. `is_out` says whether a host takes no mail of a class, which has its own finding."""
 
-    def __init__(self, now: Callable[[], float], is_out: Callable[[Hop, str], bool]) -> None:
+    def __init__(self, now: Callable[[], float], is_out: Callable[[Hop, str, float], bool]) -> None:
         self._now = now
         self._is_out = is_out
         self._hosts = defaultdict[str, _Host](_Host)
@@ -94,15 +97,20 @@ class PartialFailovers:
         is_refused = result.reading is not None and self._remember(hop, claim, result)
         if (is_accepted or is_refused) and not is_repeat:
             host = self._hosts[hop.name]
-            host.open_minute(self._now()).offered += 1
+            now = self._now()
+            host.open_minute(now).offered += 1
             host.taken_since_move += not is_refused
+            if is_refused and self._is_out(hop, claim.delivery.class_id, now):
+                refusals = self._refused[claim.delivery.queue_id]
+                refusals[hop] = refusals[hop]._replace(was_out=True)
 
     def _remember(self, hop: Hop, claim: Claim, result: AttemptResult) -> bool:
         """Remember the first refusal of an attempt that counts, and return True if there is one."""
         for recipient, reply, reading in zip(claim.delivery.recipients, result.replies, result.readings, strict=False):
             if reading is not None and _counts(reading) and not result.own_reply:
                 refusals = self._refused.setdefault(claim.delivery.queue_id, {})
-                refusals[hop] = _Refusal(recipient.address, tidy_line(str(reply)))
+                was_out = hop in refusals and refusals[hop].was_out
+                refusals[hop] = _Refusal(recipient.address, tidy_line(str(reply)), was_out)
                 if len(self._refused) > REFUSED_MAX:
                     del self._refused[next(iter(self._refused))]
                 return True
@@ -117,7 +125,7 @@ class PartialFailovers:
         for hop, refusal in self._refused.pop(delivery.queue_id).items():
             if refusal.recipient not in taken:
                 self._refused.setdefault(delivery.queue_id, {})[hop] = refusal
-            elif hop != taker and not self._is_out(hop, delivery.class_id):
+            elif hop != taker and not (self._is_out(hop, delivery.class_id, self._now()) or refusal.was_out):
                 host = self._hosts[hop.name]
                 host.open_minute(self._now()).moved += 1
                 host.moves.append(_Move(self._now(), refusal.reply, name))
@@ -168,5 +176,5 @@ def _describe(name: str, host: _Host, span_minutes: int, now: float) -> str:
     shapes = [tuple(word for word in move.reply.split() if not _PARTICULAR.search(word)) for move in moves]
     ((commonest, _),) = Counter(shapes).most_common(1)
     reply = moves[shapes.index(commonest)].reply
-    takers = " and ".join(sorted({move.taker for move in moves}))
+    takers = join_with_and(sorted({move.taker for move in moves}))
     return f"{name} has refused {moved} of its last {offered} messages, which {takers} then took: {reply}"

@@ -25,7 +25,7 @@ _WAIT = "Check the provider's status page. The mail arrives, so do not send it a
 _SUPPRESSED = "Look for the canaries' address (canary.to) on the provider's suppression list."
 _START_NODE = (
     "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "
-    "has a copy. To see all nodes: smtpmesh nodes"
+    "has a copy. To see all nodes: smtpmesh nodes\nIf it is gone for good: smtpmesh node forget {}"
 )
 _SEE_QUEUE = "See what it waits for: smtpmesh queue"
 _SEE_HELD = "See the mail and the reason: smtpmesh queue --state held"
@@ -185,6 +185,11 @@ WORDS: Mapping[str, Words] = {
     Cause.SENDER_STOPPED: Words("a sender is stopped", _SEE_SENDERS),
 }
 VARIANTS: Mapping[tuple[str, str], Words] = {
+    (Cause.EXIT_REFUSING, Variant.RATE): Words(
+        "{} refuses mail",
+        "Ask the provider to raise the limit that the reply names, or set it in the host's limits. To look for a "
+        "runaway sender: smtpmesh report",
+    ),
     (Cause.CANARY_MISSING, Variant.REFUSED): Words(
         "{} refuses test messages",
         f"Fix what the reply names at the provider. To see whether it refuses other mail too: {TEST_HOST}",
@@ -215,10 +220,10 @@ def find_words(cause: str, variant: str = Variant.USUAL) -> Words:
 def find_step(cause: str, subject: str) -> str:
     """Return the next step for a reader of `health`, which does not know the variant of a finding.
 
-    It is empty if the step depends on that, or is to read `health`.
+    It is empty if the step depends on that, or is to read `health`. The usual step for a refusal also suits a rate.
     """
     step = find_words(cause).step
-    has_variants = any(cause == other for other, _ in VARIANTS)
+    has_variants = any(cause == other and variant != Variant.RATE for other, variant in VARIANTS)
     return "" if has_variants or HEALTH in step else write_command(step, subject)
 
 

@@ -44,7 +44,7 @@ def test_the_days_have_the_faults_of_the_published_incidents():
     assert INCIDENTS.keys() <= FAULTS.keys()
 
 
-@pytest.mark.parametrize("seed", [17, 18, 19, 22, *for_release(2, 4, 6, 7, 10, 11, 14, 20, 23)])
+@pytest.mark.parametrize("seed", [17, 18, 19, 22, *for_release(2, 4, 6, 7, 10, 11, 14, 20, 23, 24)])
 def test_a_drawn_day(seed):
     day = play_day(seed)
     assert not day.mistakes, day.describe()
@@ -247,3 +247,15 @@ def test_a_host_that_is_set_aside_and_drained_takes_no_notice(site):
     site.run_until(27 * MINUTE)
     assert len(site.letters) == 1
     assert ("notify-fails", 1) in list_findings(site)
+
+
+@pytest.mark.parametrize("gap_s", [30, *for_release(5 * MINUTE)])
+def test_a_main_host_that_refuses_all_mail_because_of_a_rate_is_told_although_the_spare_takes_it(site, gap_s):
+    site.refuse("ses", "450 4.2.1 You are sending too many emails too fast.", "rcpt")
+    site.send_until(22 * MINUTE, gap_s)
+    site.run_until(16 * MINUTE)
+    assert site.titles == []
+    assert ("exit-refusing", 1) in list_findings(site)
+    site.run_until(22 * MINUTE)
+    assert site.titles == ["WARNING: ses refuses mail"]
+    assert "too fast" in site.notices[0].body
