@@ -129,8 +129,7 @@ class Record(NamedTuple):
     delay_s: float = 0.0
 
 
-RECORDS: dict[str, Record] = {
-}
+RECORDS: dict[str, Record] = {}
 """Lower a record when its cause has become rarer. A change that would raise one has made the router worse."""
 DELAY_MARGIN = 1.5
 """A delay is clearly longer than its record beyond this factor. Any change moves the chances within a run."""

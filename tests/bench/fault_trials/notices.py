@@ -2,6 +2,7 @@
 
     python3 deploy/run.py bench notices [--seeds 1-150] [--fault NAME] [--show]
     python3 deploy/run.py bench notices --calm 48 [--cluster]
+    python3 deploy/run.py bench notices --ordinary [--seeds 1-60] [--show]
 
 The site has SES, SendGrid as a spare, canaries, and a mailbox and a URL for notices.
 
@@ -38,7 +39,19 @@ nodes run less often (`SLOW_TIMERS_S`): notices are checked every 15 seconds ins
 
 `--calm` plays hours with a daily digest, restarts, wrong addresses and blips of the mailbox, but no fault. No notice
 may come, and no mail may take the spare. With `--cluster`, three nodes have reloads, reboots and rolling upgrades
-instead. The exit status is 1 if anything is wrong.
+instead.
+
+`--ordinary` plays days without a fault at a quiet or a busy site, with one provider or two, and one node or three. Of
+the mail, 1 to 5 % is bad, and all hosts refuse it alike, in known or unknown words. Some good mail needs converting.
+
+- `health` has only notes, no notice comes, and no host is suspended.
+- The cheapest host takes good mail within five seconds.
+- The bounce of bad mail arrives within a minute, or within two hours if the reply does not blame the message.
+
+One excuse is counted, because an outage looks the same: nothing has passed at a node since a refusal that does not
+blame the message, or since the third refusal in a row.
+
+The exit status is 1 if anything is wrong.
 """
 
 from __future__ import annotations
@@ -46,11 +59,14 @@ from __future__ import annotations
 import argparse
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from tests.bench.benchmarks.optimum import parse_seeds
+from tests.bench.lab.figures import spread
 from tests.bench.lab.runs import hush
+from tests.support.simulation.bad_mail_days import OrdinaryDay, play_ordinary_day
 from tests.support.simulation.node_days import NODE_FAULTS, NodeDay, play_calm_cluster, play_node_day
 from tests.support.simulation.on_call_days import FAULTS, Day, play_calm_hours, play_day
 
@@ -63,6 +79,31 @@ def play(seed: int, name: str = "") -> Day | NodeDay:
     return play_node_day(seed, name) if name in NODE_FAULTS else play_day(seed, name)
 
 
+def summarize_ordinary(days: Sequence[OrdinaryDay]) -> str:
+    """Return the alarms of some ordinary days, and the times of their bounces."""
+    minutes = sum(day.warned_s for day in days) / 60
+    lines = [
+        f"{sum(bool(day.warnings) for day in days)} days have warnings, for {minutes:.0f} minutes in all",
+        f"{sum(bool(day.letters) for day in days)} days have notices, {sum(len(day.letters) for day in days)} in all",
+    ]
+    for known, words in ((True, "blames the message"), (False, "does not blame it")):
+        times_s = [time_s for day in days for time_s in day.list_bounce_times_s(known=known)]
+        lines.append(f"{len(times_s)} bounces after a reply that {words}, in seconds: {spread(times_s, digits=0)}")
+    return "\n".join(lines)
+
+
+def check_ordinary_days(options: argparse.Namespace) -> int:
+    with ProcessPoolExecutor(options.jobs, initializer=hush) as pool:
+        days = list(pool.map(play_ordinary_day, options.seeds))
+    for seed, day in zip(options.seeds, days, strict=True):
+        if day.mistakes or options.show:
+            print(f"seed {seed}: {day.describe()}")
+    wrong = sum(bool(day.mistakes) for day in days)
+    print(summarize_ordinary(days))
+    print(f"{wrong} of {len(days)} days are wrong")
+    return int(bool(wrong))
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=parse_seeds, default="1-150", help="one seed, or FIRST-LAST")
@@ -70,8 +111,11 @@ def main() -> int:
     parser.add_argument("--show", action="store_true", help="print the days that are right too")
     parser.add_argument("--calm", type=int, metavar="HOURS", help="play so many hours without a fault")
     parser.add_argument("--cluster", action="store_true", help="play the calm hours on three nodes")
+    parser.add_argument("--ordinary", action="store_true", help="play days with bad mail, but without a fault")
     parser.add_argument("--jobs", type=int, help="the number of processes")
     options = parser.parse_args()
+    if options.ordinary:
+        return check_ordinary_days(options)
     if options.calm and options.cluster:
         titles = play_calm_cluster(options.calm, options.seeds[0])
         print(f"{len(titles)} notices", *titles, sep="\n")

@@ -1,4 +1,4 @@
-"""Bad mail at hosts that work raises no alarm, and real trouble still does. `bench notices --ordinary` has more days."""
+"""Bad mail raises no alarm, and real trouble still does. `bench notices --ordinary` plays more days."""
 
 import pytest
 
