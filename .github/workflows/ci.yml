@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [visitor skipped, lint, slow, simulation, e2e, peers, alone]
+        part: [visitor skipped, lint, slow, simulation, e2e]
     container:
       # The tests install Debian's mail servers as peers, and make namespaces and small file systems.
       image: debian:12

@@ -12,7 +12,7 @@ from deploy.tasks.parts import SLOW_PARTS
 from deploy.tasks.shell import INTERRUPTED, fail, say
 
 CI_PARTS = ("visitor", "skipped", "lint", *SLOW_PARTS)
-RELEASE_PARTS = ("release", "newest", "upgrades")
+RELEASE_PARTS = ("release", "alone", "newest", "upgrades")
 README_COMMANDS = ("demo", "test")
 
 

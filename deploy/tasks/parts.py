@@ -19,7 +19,7 @@ SLOW_FOLDERS = ("tests/e2e", "tests/faults")
 """Folders that hold only slow tests. tests/conftest.py marks them."""
 SIMULATION_FOLDERS = ("tests/unit/smtp_edge/simulation", "tests/laws")
 SIDE_BY_SIDE = "slow and not alone and not release"
-SLOW_PARTS = ("slow", "simulation", "e2e", "peers", "alone")
+SLOW_PARTS = ("slow", "simulation", "e2e")
 DURATIONS = "build/durations"
 """The folder in which each part lists the times of its tests."""
 SKIPPED = f"{DURATIONS}/skipped.txt"
@@ -64,6 +64,8 @@ def run_part(name: str) -> int:
         return test_skipped(record)
     if name == "release":
         return test_release([record])
+    if name == "alone":
+        return pytest(*ignore("tests/unit"), "-m", "alone", record)
     if name == "newest":
         return test_newest([*select_quick(), record])
     if name == "upgrades":
@@ -110,9 +112,7 @@ def select_slow(part: str) -> list[str]:
     return {
         "slow": [*ignore(*SLOW_FOLDERS, *SIMULATION_FOLDERS), "-m", SIDE_BY_SIDE, *by_test],
         "simulation": [*SIMULATION_FOLDERS, "-m", SIDE_BY_SIDE, *parallel(CORES, "worksteal")],
-        "e2e": [*SLOW_FOLDERS, "-m", f"{SIDE_BY_SIDE} and not peer", *by_file],
-        "peers": [*SLOW_FOLDERS, "-m", f"{SIDE_BY_SIDE} and peer", *by_file],
-        "alone": [*ignore("tests/unit"), "-m", "alone"],
+        "e2e": [*SLOW_FOLDERS, "-m", SIDE_BY_SIDE, *by_file],
     }[part]
 
 

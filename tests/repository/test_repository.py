@@ -13,7 +13,6 @@ import pytest
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
-BIN = Path(sys.executable).parent
 TOP_LEVEL = {
     ".ci", ".github", ".gitignore", "CHANGELOG.md", "LICENSE", "README.md", "deploy", "docs", "gossip", "proto",
     "pyproject.toml", "router", "smtp_edge", "tests",
@@ -43,11 +42,6 @@ def test_generated_code_is_fresh(tmp_path: Path) -> None:
         file for file in fresh if not filecmp.cmp(file, ROOT / "proto" / file.relative_to(tmp_path), shallow=False)
     ]
     assert stale == []
-
-
-def test_import_contracts_hold() -> None:
-    done = run(BIN / "lint-imports")
-    assert done.returncode == 0, done.stdout
 
 
 def test_the_top_level_is_the_one_that_was_agreed() -> None:

@@ -46,7 +46,7 @@ def test_all_parts_run_after_one_has_failed(commands, monkeypatch, capsys, tmp_p
     assert [words[1:3] for words in commands[:3]] == [["deploy.visitor", verb] for verb in ("make", "demo", "test")]
     assert f"@{tmp_path}/list" in commands[3]
     names = [Path(words[-1]).stem for words in commands if "pytest" in words]
-    assert names == ["skipped", "slow", "simulation", "e2e", "peers", "alone"]
+    assert names == ["skipped", "slow", "simulation", "e2e"]
     assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED: visitor;")
 
 
@@ -56,6 +56,13 @@ def test_without_a_bare_system_the_commands_run_in_place_before_peers_are_instal
     assert run.main(["ci", "e2e", "visitor"]) == 0
     assert commands[1:4] == [["deploy/run.py", "demo"], ["deploy/run.py", "test"], ["peers"]]
     assert "the README's commands ran on this machine" in capsys.readouterr().out.splitlines()[-3]
+
+
+def test_a_release_runs_the_tests_that_measure_without_workers(commands, monkeypatch):
+    monkeypatch.setattr(parts, "test_newest", lambda arguments: 0)
+    assert run.main(["ci", "lint", "--release"]) == 0
+    [alone] = [words for words in commands if "alone" in words]
+    assert "-n" not in alone
 
 
 def test_a_release_fails_without_a_bare_system(commands, monkeypatch, capsys):
