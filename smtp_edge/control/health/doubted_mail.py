@@ -38,8 +38,8 @@ class DoubtedMail:
 async def find_doubted_mail(context: Context) -> DoubtedMail:
     """Examine the refused mail in the queue. Raises StoreError."""
     at = context.clock()
-    doubted = []
-    troubled = []
+    doubted: list[RefusedDelivery] = []
+    troubled: list[RefusedDelivery] = []
     oldest: dict[str, bool] = {}
     for mail in await context.store.list_refused(EXAMINED_MAX):
         is_doubted = awaits_bounce(context, mail)
