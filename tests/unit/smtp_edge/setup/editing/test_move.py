@@ -95,6 +95,13 @@ def test_a_moved_node_keeps_its_secrets_port_and_queue(etc: Path, relay: Path, m
     assert not (relay / "node.toml").exists(), "the old node would send the same mail"
 
 
+def test_a_moved_node_keeps_the_keys_of_its_workers(etc: Path, relay: Path) -> None:
+    assert new_nodes.run("workers", "2", "--config", relay / "node.toml").exit_code == 0
+    result = new_nodes.run("init", "--system", "--move", relay)
+    assert result.exit_code == 0, result.output
+    assert new_nodes.settings(etc).cluster.key.with_name("node-2.key").exists()
+
+
 def test_a_running_node_is_not_moved(etc: Path, relay: Path) -> None:
     lock = DirectoryLock(relay / "data/queue")
     lock.acquire("run")
