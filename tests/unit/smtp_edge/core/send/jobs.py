@@ -13,6 +13,8 @@ from tests.unit.smtp_edge.core.send.servers import SmtpServer
 ANN, BOB = Recipient("ann@example.org"), Recipient("bob@example.org")
 BODY = b"Subject: x\r\n\r\n..hello\r\n"
 EIGHT_BIT = b"Subject: x\r\n\r\ngr\xfc\xdfe\r\n"
+SIGNED_EIGHT_BIT = b"DKIM-Signature: v=1\r\n" + EIGHT_BIT
+"""A conversion would break its signature, so it is converted only as a last resort."""
 PREFIX = b"Received: by relay.test\r\n"
 HOST = Hop.parse("host:sink")
 

@@ -20,7 +20,18 @@ from smtp_edge.envelope import BodyType, MailData, Notify, Recipient, Transfer
 from smtp_edge.reply import Reply
 from tests.support.parts.clients import build_client
 from tests.support.parts.listening import build_identity
-from tests.unit.smtp_edge.core.send.jobs import ANN, BOB, BODY, EIGHT_BIT, HOST, PREFIX, codes, job, some, target
+from tests.unit.smtp_edge.core.send.jobs import (
+    ANN,
+    BOB,
+    BODY,
+    HOST,
+    PREFIX,
+    SIGNED_EIGHT_BIT,
+    codes,
+    job,
+    some,
+    target,
+)
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, KEYWORDS, Script, smtp_server
 
@@ -219,9 +230,9 @@ async def test_large_mail_is_streamed(patient_client: DeliveryClient, tmp_path: 
     ("keywords", "what", "status"),
     [
         (("SIZE 10",), job(), "5.3.4"),
-        ((), job(body_type=BodyType.EIGHT_BIT_MIME, body=EIGHT_BIT), "5.6.3"),
-        (("CHUNKING", "8BITMIME"), job(body_type=BodyType.BINARY_MIME), "5.6.1"),
-        (("BINARYMIME", "8BITMIME"), job(body_type=BodyType.BINARY_MIME), "5.6.1"),
+        ((), job(body_type=BodyType.EIGHT_BIT_MIME, body=SIGNED_EIGHT_BIT), "5.6.3"),
+        (("CHUNKING", "8BITMIME"), job(body_type=BodyType.BINARY_MIME, body=SIGNED_EIGHT_BIT), "5.6.1"),
+        (("BINARYMIME", "8BITMIME"), job(body_type=BodyType.BINARY_MIME, body=SIGNED_EIGHT_BIT), "5.6.1"),
         (("REQUIRETLS",), job(requiretls=True), "5.7.10"),
         ((), job(Recipient("j\xf6rg@example.org"), smtputf8=True), "5.6.7"),
     ],
@@ -310,10 +321,9 @@ async def test_mail_marked_8bit_that_is_ascii_goes_out_as_7bit(client: DeliveryC
     async with smtp_server(Script(keywords=())) as server:
         for what in (plain, spooled):
             assert (await send_and_wait(client, target(server), what)).kind is OutcomeKind.ACCEPTED
-        path.write_bytes(EIGHT_BIT)
-        result = await send_and_wait(
-            client, target(server), replace(spooled, data=replace(spooled.data, size_bytes=20))
-        )
+        path.write_bytes(SIGNED_EIGHT_BIT)
+        signed = replace(spooled, data=replace(spooled.data, size_bytes=len(SIGNED_EIGHT_BIT)))
+        result = await send_and_wait(client, target(server), signed)
         assert (result.replies[0] or Reply(250, "")).status == "5.6.3"
         assert server.seen.said("MAIL") == ["MAIL FROM:<sue@example.net>"] * 2
 

@@ -26,7 +26,7 @@ from smtp_edge.core.send.tls.policy import Level
 from smtp_edge.envelope import BodyType, MailData
 from tests.support.servers.certificates import issue, row, server_context, tlsa
 from tests.support.servers.names import SERVFAIL
-from tests.unit.smtp_edge.core.send.jobs import EIGHT_BIT, PREFIX, job
+from tests.unit.smtp_edge.core.send.jobs import EIGHT_BIT, PREFIX, SIGNED_EIGHT_BIT, job
 from tests.unit.smtp_edge.core.send.mx_lab import (
     ACCEPTED,
     PROMISES,
@@ -170,7 +170,7 @@ async def test_where_no_mail_can_go_it_bounces_if_dns_is_sure(
 
 async def test_an_exchanger_that_cannot_take_the_message_is_passed_over_and_if_all_are_it_bounces() -> None:
     poor, rich = Script(keywords=()), Script()
-    what = {"body": EIGHT_BIT, "body_type": BodyType.EIGHT_BIT_MIME}
+    what = {"body": SIGNED_EIGHT_BIT, "body_type": BodyType.EIGHT_BIT_MIME}
     async with smtp_servers(poor, rich) as servers, lab(TWO, servers[0].port) as made:
         assert (await made.send(**what)).kind is ACCEPTED
         rich.keywords = ()

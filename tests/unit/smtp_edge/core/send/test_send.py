@@ -11,7 +11,7 @@ from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import dialogue, driver
 from smtp_edge.envelope import BodyType
 from tests.support.parts.clients import build_client
-from tests.unit.smtp_edge.core.send.jobs import job, target
+from tests.unit.smtp_edge.core.send.jobs import SIGNED_EIGHT_BIT, job, target
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import HANG, Script, smtp_server
 from tests.waiting import until
@@ -39,7 +39,7 @@ async def test_a_message_that_the_remote_cannot_take_is_refused_later_too(client
     results: asyncio.Queue = asyncio.Queue()
     async with smtp_server() as server:
         await send_and_wait(client, target(server), job())
-        client.send(target(server), job(body_type=BodyType.BINARY_MIME), results.put_nowait)
+        client.send(target(server), job(body_type=BodyType.BINARY_MIME, body=SIGNED_EIGHT_BIT), results.put_nowait)
         assert results.empty()
         assert (await results.get()).unable
 

@@ -224,10 +224,9 @@ async def test_the_recipients_that_an_api_cannot_take_are_named(tmp_path: Path, 
         assert (await api.send(MAIL, *to, envelope={"smtputf8": True})).unfit == {1, 2}
 
 
-async def test_an_international_domain_is_converted_as_a_last_resort(tmp_path: Path, provider: Provider) -> None:
+async def test_an_international_domain_is_converted(tmp_path: Path, provider: Provider) -> None:
     async with open_exit(tmp_path, provider.configure("ses", tmp_path)) as api:
-        assert (await api.send(MAIL, "a@bücher.example", envelope={"smtputf8": True})).unable
-        await api.send(MAIL, "a@bücher.example", envelope={"smtputf8": True}, last_resort=True)
+        await api.send(MAIL, "a@bücher.example", envelope={"smtputf8": True})
     assert [call.recipients for call in provider.sent] == [["a@xn--bcher-kva.example"]]
 
 

@@ -45,6 +45,7 @@ def test_bounce_returns_only_the_header_if_the_content_may_be_the_cause(text: st
     reply = Reply(554, text)
     reading = SHIPPED_READER.read(reply, Stage.DOT, ReplyContext())
     entry = build_new().entry
+    entry = replace(entry, envelope=replace(entry.envelope, ret="FULL"))
     (recipient, *_) = entry.envelope.recipients
     failure = RecipientResult(recipient, RecipientAction.FAILED, reply, blames_content=reading.may_be_verdict)
     reporter = Reporter("relay.test", "node", lambda _: "Q2", timedelta(days=1))
