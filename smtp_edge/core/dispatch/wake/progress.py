@@ -73,6 +73,7 @@ class Progress:
         """The last delivery that was examined in each lane that has more. The first lanes get the next grant."""
         self._credits: dict[Lane, int] = {}
         """How many deliveries each lane may wake, if any, in the order of their turns."""
+        self._began_at = now
         self._granted_at = now
         self._closed_pause_s = CLOSED_FIRST_S
         self._is_closed = False
@@ -99,10 +100,14 @@ class Progress:
         """Record that a delivery of the class has left the queue."""
         self._earn(delivery, GROWTH)
 
-    def note_kept(self, delivery: QueuedDelivery) -> None:
-        """Record that a delivery has gone back to disk. Only the first time counts."""
+    def note_kept(self, delivery: QueuedDelivery, queued_at: float) -> None:
+        """Record that a delivery has gone back to disk. Only the first time counts.
+
+        One that was queued in memory before the wake-up began may have been deferred for an exit that is open now, so
+        it has yet to be woken.
+        """
         key = (delivery.queue_id, delivery.copy)
-        if key not in self.passed:
+        if queued_at >= self._began_at and key not in self.passed:
             self.passed.add(key)
             self._earn(delivery, 1)
 

@@ -74,15 +74,18 @@ class Waker:
         for progress in self._running.get(delivery.class_id, {}).values():
             progress.note_in_vain(delivery)
 
-    def note_settled(self, delivery: QueuedDelivery, state: DeliveryState) -> None:
-        """Have more mail woken because the claim on a delivery has ended in this state."""
+    def note_settled(self, delivery: QueuedDelivery, state: DeliveryState, queued_at: float) -> None:
+        """Have more mail woken because the claim on a delivery has ended in this state.
+
+        `queued_at` is the monotonic time at which the delivery last joined a queue in memory.
+        """
         if delivery.class_id not in self._running:
             return
         for progress in self._running[delivery.class_id].values():
             if state.final:
                 progress.note_left(delivery)
             else:
-                progress.note_kept(delivery)
+                progress.note_kept(delivery, queued_at)
             if progress.has_work:
                 self._wanted.set()
 

@@ -55,8 +55,8 @@ def test_mail_that_leaves_wakes_more_of_its_own_sender_only() -> None:
 def test_a_delivery_that_is_deferred_for_itself_passes_its_turn_on_once() -> None:
     progress = begin(1)
     delivery = build_delivery(1)
-    progress.note_kept(delivery)
-    progress.note_kept(delivery)
+    progress.note_kept(delivery, queued_at=0)
+    progress.note_kept(delivery, queued_at=0)
     assert take_turns(progress) == {1: 1}
 
 
@@ -74,7 +74,7 @@ def test_grants_become_rare_while_the_way_is_closed_and_then_yield_to_the_schedu
     for now in range(1000):
         delivery = build_delivery(1)
         progress.note_in_vain(delivery)
-        progress.note_kept(delivery)
+        progress.note_kept(delivery, queued_at=0)
         if progress.is_over(retry_max_s=60):
             break
         progress.grant_if_due(now)

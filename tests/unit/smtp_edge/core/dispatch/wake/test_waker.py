@@ -23,10 +23,12 @@ SUSPENDED = replace(Blocked.by(NoHop(Obstacle.SUSPENDED)), retry_in_s=3600)
 
 
 class Capped(Ordered):
-    """Has no hop for the mail to `capped@example.org`."""
+    """Has no hop for the mail to `capped@example.org`, until `is_open` is set."""
+
+    is_open = False
 
     async def route(self, delivery: RouteRequest) -> Route | Unreachable | None:
-        if delivery.recipients[0].address == "capped@example.org":
+        if delivery.recipients[0].address == "capped@example.org" and not self.is_open:
             return SUSPENDED
         return await super().route(delivery)
 
@@ -87,3 +89,23 @@ async def test_a_clock_that_is_set_back_wakes_even_the_mail_that_cannot_leave(tm
         await defer(bench, "capped@example.org", [1] * 10)
         await bench.dispatcher.wake_all()
         await until(lambda: bench.counters.deferred == 10)
+
+
+async def test_mail_is_woken_whose_deferral_was_being_written_when_the_exit_opened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    router = Capped("host:a")
+    async with Bench(tmp_path, router) as bench:
+        await defer(bench, "capped@example.org", [1] * 30)
+        settle = bench.store.settle
+
+        async def settle_and_open(*arguments, **options):
+            monkeypatch.setattr(bench.store, "settle", settle)
+            settled = await settle(*arguments, **options)
+            router.is_open = True
+            await bench.dispatcher.wake(["default"], ["host:a"])
+            return settled
+
+        monkeypatch.setattr(bench.store, "settle", settle_and_open)
+        await bench.dispatcher.wake(["default"], ["host:a"])
+        await until(lambda: bench.counters.relayed == 30)
