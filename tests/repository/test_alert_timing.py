@@ -63,6 +63,7 @@ def test_no_alert_ends_while_its_trouble_gets_worse_and_all_end_with_it(tmp_path
     steps = {
         "no way out": ([paused], [finding("exit-refusing", "ses", "critical")]),
         "down everywhere": ([finding("exit-down", "ses"), HOST_UP], [finding("exit-down", "ses")]),
+        "a restart of another node": ([paused], [paused, HOST_UP]),
         "from a rate to a pause": ([paused, RATE_LIMIT], [paused]),
         "from slow to down": ([finding("throttled", "ses")], [finding("exit-down", "ses")]),
         "a full disk": ([finding("low-headroom", "mx1")], [finding("overloaded", "mx1", "critical")]),

@@ -81,10 +81,12 @@ groups:
       description: 'More mail comes than its next hops take. smtpmesh routes'
   - alert: SmtpmeshSmartHostDown
     # The hosts whose failure stops mail make one alert together.
+    # Once the alert fires, it ignores nodes that show the host as up, since a node does so after each restart.
     expr: >-
       max by (level) (smtpmesh:finding{cause=~"exit-down|exit-refusing",level="critical"})
       or (smtpmesh:trouble{cause=~"exit-down|exit-refusing",level="warning"}
-      unless on (subject) label_replace(smtpmesh_next_hop_up{next_hop=~"host:.*"} == 1, "subject", "$1", "name", "(.*)")
+      unless on (subject) (label_replace(smtpmesh_next_hop_up{next_hop=~"host:.*"} == 1, "subject", "$1", "name", "(.*)")
+      unless on (subject) ALERTS{alertname="SmtpmeshSmartHostDown",alertstate="firing"})
       unless on (cause, subject) (smtpmesh:finding{cause="exit-refusing"} and on (subject) smtpmesh:rate_limited))
     for: 2m
     labels: *level
@@ -99,6 +101,7 @@ groups:
     expr: >-
       smtpmesh:trouble{cause=~"exit-down|exit-refusing",level="warning"}
       and on (subject) (label_replace(smtpmesh_next_hop_up{next_hop=~"host:.*"} == 1, "subject", "$1", "name", "(.*)")
+      unless on (subject) ALERTS{alertname="SmtpmeshSmartHostDown",alertstate="firing"}
       or ALERTS{alertname="SmtpmeshSmartHostUnreachable",alertstate="firing"})
       unless on (cause, subject) (smtpmesh:finding{cause="exit-refusing"} and on (subject) smtpmesh:rate_limited)
     for: 10m
