@@ -21,6 +21,11 @@ _NOT_THE_ADDRESS = (
     Phrase("sender~|from|hostname|client|auth~"),
 )
 """What else a server may object to at RCPT. Postfix refuses the client's name and the sender only there."""
+_NOT_THE_SYNTAX = (
+    Phrase("now|currently|moment|timeout|timed"),
+    Phrase("sending|service|unavailable|connect~|database|configuration"),
+)
+"""Words about the time or the provider's service, on which no error of syntax depends."""
 
 
 def is_about_address_syntax(reply: Reply, stage: Stage, words: str, status: str) -> bool:
@@ -40,4 +45,6 @@ def is_about_message_syntax(reply: Reply, stage: Stage, words: str, status: str)
 
 
 def _names_other_cause(words: str, status: str) -> bool:
-    return status not in SYNTAX_STATUSES or bool(find_other_cause(words))
+    if status not in SYNTAX_STATUSES or find_other_cause(words):
+        return True
+    return any(phrase.find(words) for phrase in _NOT_THE_SYNTAX)

@@ -8,7 +8,7 @@ from tests.unit.smtp_edge.simulation.one_provider import APP, build, count_attem
 
 pytestmark = pytest.mark.slow
 
-UNKNOWN_WORDS = "554 Transaction failed: Expected disposition, got ="
+UNKNOWN_WORDS = "554 Expected disposition, got ="
 UNVERIFIED = "550 5.7.1 The From address is not verified"
 
 

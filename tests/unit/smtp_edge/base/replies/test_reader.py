@@ -91,6 +91,9 @@ def test_a_syntax_error_at_rcpt_blames_the_recipient_unless_it_names_another_cau
         ("554 Transaction failed", "dot"),
         ("554 Transaction failed: that will not do", "rcpt"),
         ("554 Transaction failed: try again later", "dot"),
+        ("554 Transaction failed: not possible right now", "dot"),
+        ("554 Transaction failed: backend timeout", "dot"),
+        ("501 Sending not possible", "rcpt"),
     ],
 )
 def test_other_codes_and_stages_explain_nothing(line, stage):
@@ -110,6 +113,8 @@ def test_a_failed_transaction_with_a_reason_is_about_the_form():
         ("550 rejected as spam: limit exceeded", "rate", False),
         ("550 suspicious activity, you are over your quota", "rate", False),
         ("550 content refused: you have reached your allowance", "rate", False),
+        ("550 Spam protection: maximum of 100 mails reached", "rate", False),
+        ("550 Sending volume exceeded, message treated as spam", "rate", False),
         ("550 spam score 9 exceeds the limit of 5", "content", True),
         ("550 virus found: Heuristics.Limits.Exceeded", "content", True),
         ("550 the subject exceeds our limit", "content", False),
