@@ -165,8 +165,7 @@ class Reading:
     def may_be_verdict(self) -> bool:
         """True if the host may object to what the message carries, and so also to a bounce that encloses it."""
         gives_no_reason = self.about is About.UNKNOWN and self.stage is Stage.DOT and not self.from_destination
-        blames_content = self.about is About.CONTENT and not self.names_form
-        return self.permanent and (blames_content or gives_no_reason)
+        return self.permanent and (self.about is About.CONTENT or gives_no_reason)
 
     @property
     def is_unexplained_objection(self) -> bool:

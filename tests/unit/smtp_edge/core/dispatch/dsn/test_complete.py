@@ -39,7 +39,12 @@ async def test_bounce_after_a_refusal_returns_the_converted_body(tmp_path: Path)
 
 @pytest.mark.parametrize(
     ("text", "is_whole"),
-    [("This attachment is blocked", False), ("Policy code 23", False), ("Duplicate header", True)],
+    [
+        ("This attachment is blocked", False),
+        ("Policy code 23", False),
+        ("Transaction failed: Illegal filename 'x.exe'", False),
+        ("This account is paused", True),
+    ],
 )
 def test_bounce_returns_only_the_header_if_the_content_may_be_the_cause(text: str, is_whole: bool) -> None:
     reply = Reply(554, text)
