@@ -64,7 +64,8 @@ def awaits_bounce(context: Context, mail: RefusedDelivery) -> bool:
         return False
     age_s = (context.clock() - (note.since or mail.received_at)).total_seconds()
     refusal = Refusal(message="", sender="", reading=note.reading, reply="", first_at=context.now() - age_s)
-    hops = map(Hop.parse, mail.wait.refusers)
+    # A host that has accepted the other recipients of a message is not among those that have refused it.
+    hops = map(Hop.parse, mail.wait.refusers or filter(None, [mail.last_hop]))
     return age_s < OVERDUE_S and any(_seems_to_work(context, hop, mail.class_id, refusal) for hop in hops)
 
 

@@ -3,10 +3,12 @@
 import pytest
 
 from smtp_edge.base.monitoring.findings import NOTE
-from smtp_edge.simulation import Mesh
+from smtp_edge.config.settings import QueueSettings
+from smtp_edge.simulation import HostReply, Mesh
 from tests.long_form import for_release
 from tests.support.simulation.bad_mail_days import play_ordinary_day
 from tests.support.simulation.on_call import HOUR, MINUTE, open_site
+from tests.unit.smtp_edge.simulation.one_provider import build
 
 pytestmark = pytest.mark.slow
 
@@ -55,6 +57,16 @@ def test_a_refusal_is_a_warning_when_nothing_has_passed_for_a_quarter_of_an_hour
         assert list_warnings(site.mesh) == []
         site.run_until(17 * MINUTE)
         assert list_warnings(site.mesh) == ["mail-refused"]
+
+
+def test_a_wrong_last_recipient_is_a_note_from_the_start():
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings()) as mesh:
+        build(mesh, replies=[HostReply(UNKNOWN, "rcpt", recipient="typo*")])
+        mesh.send("a", ["ann@example.net", "typo@example.net"])
+        for _ in range(30):
+            mesh.run(1)
+            assert mesh.health() == []
+        assert [finding.cause for finding in mesh.health(notes=True)] == ["mail-refused"]
 
 
 def test_mail_that_passes_at_another_node_counts():

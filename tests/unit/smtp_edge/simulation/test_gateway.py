@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from smtp_edge.control.health.doubted_mail import UNTESTED_S
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.testing.faults import Stage
 from tests.long_form import FULL
@@ -71,9 +72,11 @@ def test_a_store_that_refuses_the_gateway_itself_loses_no_mail_and_is_reported(m
     mesh.load("a", rate_mps=2, until=5, stranger=True)
     mesh.run(20)
     assert mesh.queued == mesh.ledger.offered
-    assert mesh.health()
+    assert [finding.cause for finding in mesh.health(notes=True)] == ["mail-refused"]
+    mesh.run(UNTESTED_S)
+    assert "mail-refused" in [finding.cause for finding in mesh.health()]
     mesh.answer("store")
-    mesh.run(120)
+    mesh.run(1200)
     assert (mesh.delivered, mesh.bounced) == (mesh.ledger.offered, 0)
 
 
