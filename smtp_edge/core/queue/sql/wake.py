@@ -41,7 +41,9 @@ def wake(
     return len(keys), rows[-1] if len(rows) == limit else None
 
 
-def list_lanes(connection: Connection, class_id: str, priority: Priority, among: range, limit: int) -> list[int]:
+def list_lanes(
+    connection: Connection, _totals: TotalsChanges, class_id: str, priority: Priority, among: range, limit: int
+) -> list[int]:
     """Return the first `limit` lanes `among` some numbers that have deferred mail, with one look-up for each."""
     query = (
         f"SELECT lane FROM delivery WHERE state = '{DEFERRED}' AND priority = ? AND class_id = ?"

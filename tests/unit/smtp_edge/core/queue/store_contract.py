@@ -395,6 +395,12 @@ class StoreContract:
         assert await store.list_lanes("default", Priority.NORMAL, range(4, 1 << 40), 9) == [7]
         assert await store.list_lanes("default", Priority.HIGH, range(1 << 50), 9) == []
 
+    async def test_a_lane_is_listed_whose_deferral_is_still_being_written(self, store: DatabaseStore) -> None:
+        claim = (await store.put(build_new(lane=7))).claims[0]
+        settling = store.settle([build_deferral(claim, 60)])
+        _, lanes = await asyncio.gather(settling, store.list_lanes("default", Priority.NORMAL, range(9), 9))
+        assert lanes == [7]
+
     async def test_a_lanes_turn_wakes_its_soonest_mail_that_can_be_helped(self, store: DatabaseStore) -> None:
         keys = []
         for minutes, lane in enumerate((2, 1, 1, 1, 1, 1), 1):
