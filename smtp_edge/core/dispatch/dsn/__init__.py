@@ -41,6 +41,7 @@ from email.utils import format_datetime
 
 import structlog
 
+from router.refusals.table import DOUBT_S
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import unstuff
@@ -53,6 +54,7 @@ from smtp_edge.core.dispatch.dsn.text import declare_encoding, encode_lines, enc
 from smtp_edge.core.dispatch.dsn.words import build_subject, explain
 from smtp_edge.core.queue.entry import NewEntry, QueuedDelivery, QueueEntry, RecipientAction, RecipientResult
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
+from smtp_edge.core.queue.wait import RefusalNote
 from smtp_edge.envelope import NOTIFY_DEFAULT, BodyType, Envelope, MailData, Notify, Recipient
 
 log = structlog.get_logger()
@@ -122,11 +124,21 @@ class Reporting:
         """
         times = [retry_at, self.find_deadline(entry, delivery) or retry_at]
         if (note := delivery.wait.refusal) is not None:
-            times += [time for time in note.list_ends_of_doubt() if time > at]
+            times += [time for time in _list_ends_of_doubt(note) if time > at]
         if entry.other_recipients and not entry.envelope.verp:
             warning_at = entry.received_at + timedelta(seconds=self.policy.delay_notice_s)
             times += [time for time in (warning_at, entry.expires_at) if time > at]
         return min(times)
+
+
+def _list_ends_of_doubt(note: RefusalNote) -> list[datetime]:
+    """Return the times at which a delivery is retried, because its refusal may have come to be believed.
+
+    They divide the second hour after the refusal, in which the retry schedule has a single pause.
+    """
+    if note.since is None or not note.reading.may_be_own_fault:
+        return []
+    return [note.since + timedelta(seconds=share * DOUBT_S) for share in (1.25, 1.5, 1.75)]
 
 
 def wants_report(recipient: Recipient, action: RecipientAction) -> bool:
