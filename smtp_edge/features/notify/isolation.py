@@ -92,7 +92,9 @@ class Isolation:
         for key, incident in list(incidents.by_key.items()):
             has_just_ended = not incident.alerting and incident.alerted_at_s > self.returned_at_s - RETURN_S
             is_explained = is_of_network(incident.last) or (was_missed and incident.last.cause in ABSENCES)
-            if has_just_ended and is_explained and not _is_told(incident):
+            # The other nodes would repeat a RESOLVED of which they do not learn.
+            is_end_told = any(sent.at_s > incident.alerted_at_s for sent in incident.told.values())
+            if has_just_ended and is_explained and not (_is_told(incident) or is_end_told):
                 del incidents.by_key[key]
 
     def select_news(self, news: list[News], *, has_failed: bool) -> list[News]:

@@ -58,3 +58,16 @@ def test_a_refusal_is_not_forgotten():
 @pytest.mark.parametrize(("has_failed", "causes"), [(True, []), (False, ["exit-down"])])
 def test_a_node_that_has_not_reached_a_target_first_tells_only_that_it_is_alone(has_failed, causes):
     assert play(DOWN, 9999, until_s=1500, has_failed=has_failed) == [*causes, "node-unreachable"]
+
+
+def test_an_incident_whose_end_was_just_told_is_kept_so_that_the_others_learn_of_that():
+    isolation = Isolation()
+    own = MemberStatus("1", "a", MemberState.SELF, 0)
+    for now_s, state in [(1000, MemberState.UNREACHABLE), (1600, MemberState.UP)]:
+        isolation.observe([own, MemberStatus("2", "b", state, 0)], now_s)
+    incidents = Incidents()
+    incidents.observe([LOST], [], 1600)
+    incidents.observe([], [], 1610)
+    incidents.merge({LOST.key: {"chat": SentNotice(1670, Severity.NONE, 1000, 2)}})
+    isolation.forget_untold(incidents, MISSED)
+    assert list(incidents.by_key) == [LOST.key]
