@@ -6,7 +6,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterator
-from typing import cast
+from pathlib import Path
 
 import dkim
 import pytest
@@ -15,9 +15,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.authres.sink import AuthRes
-from smtp_edge.sinks.api import NodeServices
 from smtp_edge.sinks.engine.chain import Binding
-from smtp_edge.sinks.testing import Outcome, ask
+from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 from tests.e2e import nameservers
 from tests.e2e.nameservers import Nameservers
 
@@ -34,10 +33,6 @@ PEM = KEY.private_bytes(
 PUBLIC = base64.b64encode(
     KEY.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 ).decode()
-
-
-class Node:
-    hostname = "mx.here.test"
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +59,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nameservers]:
 @pytest.fixture
 def sink(servers: Nameservers) -> AuthRes:
     made = AuthRes(dns_servers=[f"127.0.0.1:{servers.port}"], timeout_s=5, enforce=True)
-    made.node = cast("NodeServices", Node())
+    made.node = FakeNode(Path(), hostname="mx.here.test")
     return made
 
 
@@ -130,13 +125,13 @@ async def test_a_dns_outage_is_handled_as_the_binding_configures(
     servers: Nameservers, policy: str, reply: str, held: int
 ) -> None:
     nobody = AuthRes(dns_servers=["127.0.0.1:9"], timeout_s=1, temperror="fail")
-    nobody.node = cast("NodeServices", Node())
+    nobody.node = FakeNode(Path(), hostname="mx.here.test")
     outcome = await judge(nobody, signed("plain.test"), "sue@plain.test", on_failure=policy)
     assert outcome.reply.startswith(reply)
     assert bool(outcome.reply) is bool(reply)
     assert len(outcome.held) == held
     told = AuthRes(dns_servers=["127.0.0.1:9"], timeout_s=1)
-    told.node = cast("NodeServices", Node())
+    told.node = FakeNode(Path(), hostname="mx.here.test")
     assert results(await judge(told, signed("plain.test"), "sue@plain.test")) == {
         "spf": "temperror",
         "dkim": "temperror",

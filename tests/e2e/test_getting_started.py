@@ -23,11 +23,11 @@ import dns.message
 import dns.rrset
 import pytest
 from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import AuthResult
 
 from tests.support.parts.dkimpy import is_signed
 from tests.support.processes.namespaces import Halves, call_inside, ip, unavailable
 from tests.support.processes.scene import wait_until
+from tests.support.servers.login_host import LoginHost
 
 pytestmark = pytest.mark.peer("ip", "unshare", "nsenter", "setpriv", "openssl")
 ROOT = Path(__file__).resolve().parents[2]
@@ -113,21 +113,6 @@ class Machine:
         return process.returncode, output
 
 
-class Provider:
-    """A smart host that takes mail only after STARTTLS and its own login."""
-
-    def __init__(self, user: str, password: str) -> None:
-        self.login = (user.encode(), password.encode())
-        self.messages: list[bytes] = []
-
-    def authenticate(self, _server: Any, _session: Any, _envelope: Any, _mechanism: str, given: Any) -> AuthResult:
-        return AuthResult(success=(given.login, given.password) == self.login, handled=False)
-
-    async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:
-        self.messages.append(envelope.original_content)
-        return "250 2.0.0 Ok: queued"
-
-
 class Site:
     """The three machines, and the providers and the name server outside of them."""
 
@@ -140,7 +125,7 @@ class Site:
         for member, address in [*SERVERS.items(), *(("outside", address) for address in outside)]:
             ip("-n", network.space(member), "addr", "add", f"{address}/24", "dev", "eth0")
             ip("-n", network.space(member), "route", "replace", "default", "dev", "eth0")
-        self.providers = {name: Provider(user, name) for name, (_, user) in PROVIDERS.items()}
+        self.providers = {name: LoginHost(user, name) for name, (_, user) in PROVIDERS.items()}
         self._start_providers(folder, stack)
         self._start_resolver(stack)
         for name, text in FILES.items():
@@ -203,7 +188,7 @@ class Site:
             smtp.sendmail("shop@example.org", "ann@example.net", "From: shop@example.org\nSubject: hi\n\nhello\n")
 
     def list_delivered(self) -> list[bytes]:
-        return [message for provider in self.providers.values() for message in provider.messages]
+        return [mail.original_content for provider in self.providers.values() for mail in provider.envelopes]
 
 
 @contextmanager
@@ -249,7 +234,7 @@ def test_the_page_leads_from_nothing_to_signed_mail_through_two_providers_on_thr
         else:
             shared = configuration / "cluster.toml"
             shared.write_text(f"{shared.read_text()}\n{block}")
-    assert sorted(len(provider.messages) for provider in site.providers.values()) == [1, 2]
+    assert sorted(len(provider.envelopes) for provider in site.providers.values()) == [1, 2]
     assert [name for name in re.findall(r"`(\S+\.password)`", PAGE) if not (configuration / name).exists()] == []
 
     tls = ssl.create_default_context(cafile=configuration / "tls.pem")

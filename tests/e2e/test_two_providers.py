@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 from aiosmtpd.controller import Controller
-from aiosmtpd.smtp import AuthResult
 
 from tests.repository.pages import ROOT, list_blocks
 from tests.support.processes.namespaces import Names, call_inside, ip, unavailable
 from tests.support.processes.scene import wait_until
 from tests.support.servers.certificates import issue
+from tests.support.servers.login_host import LoginHost
 from tests.waiting import LIMIT_S
 
 pytestmark = pytest.mark.peer("ip", "mount")
@@ -27,16 +27,14 @@ _, INIT, RUN, *_ = (block.text for block in list_blocks(ROOT / "README.md"))
 HOSTS = {"email-smtp.eu-west-1.amazonaws.com": "127.0.0.11", "smtp.sendgrid.net": "127.0.0.12"}
 
 
-class Provider:
-    """A server that demands STARTTLS and its own login, and refuses the empty sender as SES does."""
+class Provider(LoginHost):
+    """Refuses the empty sender as SES does, and can be paused."""
 
-    def __init__(self, *login):
-        self.login = login
-        self.is_paused = False
-        self.taken = []
+    is_paused = False
 
-    def authenticate(self, _server, _session, _envelope, _mechanism, given):
-        return AuthResult(success=(given.login, given.password) == self.login, handled=False)
+    @property
+    def taken(self):
+        return [(envelope.mail_from, *envelope.rcpt_tos) for envelope in self.envelopes]
 
     async def handle_MAIL(self, _server, _session, envelope, address, _options):
         if address == "<>":
@@ -50,11 +48,10 @@ class Provider:
         envelope.rcpt_tos.append(address)
         return "250 Ok"
 
-    async def handle_DATA(self, _server, _session, envelope):
+    async def handle_DATA(self, server, session, envelope):
         if self.is_paused:
             return "554 Message rejected: Sending paused for this account."
-        self.taken.append((envelope.mail_from, *envelope.rcpt_tos))
-        return "250 Ok"
+        return await super().handle_DATA(server, session, envelope)
 
 
 class Server(Controller):
@@ -77,7 +74,7 @@ def start_providers(folder, space, stack):
     (folder / "hosts").write_text("".join(f"{address} {name}\n" for name, address in HOSTS.items()))
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(issue("providers", authority, names=tuple(HOSTS)).write(folder / "providers.pem"))
-    providers = [Provider(b"ses-user", b"ses-password"), Provider(b"apikey", b"sendgrid-key")]
+    providers = [Provider("ses-user", "ses-password"), Provider("apikey", "sendgrid-key")]
     for (name, address), provider in zip(HOSTS.items(), providers, strict=True):
         settings = {"tls_context": tls, "auth_required": True, "authenticator": provider.authenticate}
         server = Server(provider, address, 587, server_hostname=name, ready_timeout=LIMIT_S, **settings)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,9 +22,9 @@ from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.api import Mail
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.testing import FakeNode
 from tests.waiting import LIMIT_S
 
 HOSTNAME = "relay.test"
@@ -42,30 +42,10 @@ class SmallMailMemory(ReceiveMemory):
         return False
 
 
-class Node:
-    """What a sink asks of its node; remembers it."""
-
-    node_id, hostname = "ab" * 16, HOSTNAME
-    dns_servers = ()
-
-    def __init__(self, directory: Path) -> None:
-        self.data_dir = directory
-        self.flushed: list[tuple[str, ...]] = []
-        self.waiting = 0
-        """Deliveries for each flush."""
-
-    async def submit(self, mail: Mail) -> str:
-        raise NotImplementedError
-
-    async def flush(self, domains: Sequence[str]) -> int:
-        self.flushed.append(tuple(domains))
-        return self.waiting
-
-
 def chain_of(directory: Path, *sections: Mapping[str, Any]) -> SinkChain:
     """Sinks as [[sink]] has them, in a node of their own."""
     bindings = load_bindings([parse_section(SinkSettings, section) for section in sections])
-    node = Node(directory)
+    node = FakeNode(directory, "ab" * 16, HOSTNAME)
     for binding in bindings:
         binding.sink.node = node
     return SinkChain(bindings)

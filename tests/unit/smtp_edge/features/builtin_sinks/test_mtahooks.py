@@ -8,7 +8,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -18,18 +18,13 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks import mtahooks
 from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
-from smtp_edge.sinks.api import NodeServices
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkError
-from smtp_edge.sinks.testing import Outcome, ask
+from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 
 MAIL = "Subject: one\r\nX-Same: a\r\nX-Same: b\r\n\r\n.dot\r\nbody Zürich ".encode() + b"\xff\r\n"
 ACCEPT: dict[str, Any] = {"action": "accept"}
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-class Node:
-    hostname = "relay.test"
 
 
 class Hook:
@@ -53,7 +48,7 @@ class Hook:
         self, mail: bytes = MAIL, *, on_failure: str = "tempfail", limit_s: float = 30, **settings: Any
     ) -> Outcome:
         sink = MTAHooks(f"http://127.0.0.1:{self.port}/hook", **settings)
-        sink.node = cast("NodeServices", Node())
+        sink.node = FakeNode(Path(), hostname="relay.test")
         bindings = [Binding("hook", sink, timeout_s=limit_s, on_failure=on_failure)]
         who = Client("192.0.2.1", 4711, "", "client.test", user="sue", local_address="192.0.2.9", local_port=25)
         return await ask(bindings, mail, recipients=("ann@a.test", "bob@b.test"), client=who)

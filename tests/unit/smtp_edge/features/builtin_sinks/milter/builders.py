@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import cast
+from pathlib import Path
 
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
-from smtp_edge.sinks.api import NodeServices
-
-
-class Node:
-    """What the sink asks of its node."""
-
-    hostname = "relay.test"
+from smtp_edge.sinks.testing import FakeNode
 
 
 def milter(address: str, owns: Sequence[str] = ()) -> Milter:
     sink = Milter(address, owns=owns)
-    sink.node = cast(NodeServices, Node())
+    sink.node = FakeNode(Path(), hostname="relay.test")
     return sink
 
 

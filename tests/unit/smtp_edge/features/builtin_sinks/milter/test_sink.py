@@ -8,7 +8,6 @@ import struct
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import cast
 
 import pytest
 
@@ -19,11 +18,11 @@ from smtp_edge.control.health.failing_sinks import find_failing_sinks
 from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.milter.connection import parse_address
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
-from smtp_edge.sinks.api import NodeServices, Sink
+from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkError
-from smtp_edge.sinks.testing import Outcome, ask
-from tests.unit.smtp_edge.features.builtin_sinks.milter.builders import Node, milter, packet
+from smtp_edge.sinks.testing import FakeNode, Outcome, ask
+from tests.unit.smtp_edge.features.builtin_sinks.milter.builders import milter, packet
 
 MAIL = b"Received: x\r\nSubject:  two\r\n blanks\r\n\r\nhello\r\n.dot\r\n"
 CLIENT = Client(
@@ -223,7 +222,7 @@ async def test_the_body_of_protected_mail_is_replaced_as_the_settings_say(
 ) -> None:
     async with filter_of({b"E": [packet(b"b", b"new\r\n"), *changes, packet(b"c")]}) as (_, address):
         sink = Milter(address, signed=choice)
-        sink.node = cast(NodeServices, Node())
+        sink.node = FakeNode(Path(), hostname="relay.test")
         outcome = await ask(sink, header + b"\r\nold\r\n")
     assert outcome.content.decode() == (result.replace("|", "\r\n") + "\r\n" if result else "")
     assert outcome.reply == ("" if result else FAILED)
@@ -319,7 +318,7 @@ def test_the_milter_sink_is_loaded_by_name_and_may_sign() -> None:
 async def test_by_default_only_dkim_and_arc_give_way_and_one_refusal_is_a_finding(header, settings, is_replaced):
     async with filter_of({b"E": [packet(b"b", b"new\r\n"), packet(b"c")]}) as (_, address):
         binding = Binding("spam", Milter(address, **settings))
-        binding.sink.node = Node()
+        binding.sink.node = FakeNode(Path(), hostname="relay.test")
         outcome = await ask([binding], header + b"\r\nold\r\n")
         await ask([binding], b"Subject: unsigned\r\n\r\nold\r\n")
     now = asyncio.get_running_loop().time()

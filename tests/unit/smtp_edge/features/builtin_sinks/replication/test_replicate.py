@@ -17,6 +17,7 @@ from smtp_edge.features.builtin_sinks.replication.applier import APPLIED, CONFLI
 from smtp_edge.features.builtin_sinks.replication.replicate import Replicate
 from smtp_edge.features.builtin_sinks.replication.table_changes import build_message
 from smtp_edge.sinks.api import Mail, Quarantine
+from smtp_edge.sinks.testing import FakeNode
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import build_delivery
 from tests.unit.smtp_edge.features.builtin_sinks.places import TABLES, Place, make_postgresql
 from tests.waiting import until
@@ -25,31 +26,23 @@ TO, SENDER = "apply@b.replication", "admin@a.replication"
 READ = "SELECT id, name, price, good, more FROM parts ORDER BY id"
 
 
-class Node:
-    """What a sink sees of its node: it keeps what is submitted, and fails as it is told."""
+class FailingNode(FakeNode):
+    """Cannot store the next `failures` messages."""
 
-    node_id, hostname, data_dir = "node", "relay.test", Path("/nowhere")
-
-    def __init__(self) -> None:
-        self.sent: list[Mail] = []
-        self.failures = 0
+    failures = 0
 
     async def submit(self, mail: Mail) -> str:
         if self.failures:
             self.failures -= 1
             raise StoreError("the disk is full")
-        self.sent.append(mail)
-        return f"Q{len(self.sent)}"
-
-    async def flush(self, domains: Sequence[str]) -> int:
-        return 0
+        return await super().submit(mail)
 
 
 def sender_of(place: Place, **settings: object) -> Replicate:
     given = {"database": place.address, "password_file": place.password_file, "tables": TABLES}
     more = {"to": TO, "sender": SENDER, "poll_s": 0.01}
     sink = Replicate(**(given | more | settings))  # type: ignore[arg-type]
-    sink.node = Node()
+    sink.node = FailingNode(Path(), hostname="relay.test")
     return sink
 
 
@@ -61,8 +54,8 @@ async def send_all(sink: Replicate, place: Place) -> list[Mail]:
         lambda: sink._installed and not place.query("SELECT 1 FROM smtpmesh_outbox WHERE sent_at IS NULL LIMIT 1")
     )
     node = sink.node
-    assert isinstance(node, Node)
-    return node.sent
+    assert isinstance(node, FailingNode)
+    return node.submitted
 
 
 def change(place: Place, seed: int, count: int) -> None:
@@ -185,12 +178,12 @@ async def test_pending_changes_are_sent_and_marked_with_their_message(place: Pla
     await send_all(sink, place)
     place.query("INSERT INTO kinds VALUES ('steel')")
     node = sink.node
-    assert isinstance(node, Node)
+    assert isinstance(node, FailingNode)
     await until(lambda: place.query("SELECT 1 FROM smtpmesh_outbox WHERE queue_id = 'Q1'"))
     await sink.stop()
-    assert len(node.sent) == 1
-    assert b"\r\nSubject: changes 1 to 1\r\n" in node.sent[0].content
-    assert b"\r\nAuto-Submitted: auto-generated\r\n" in node.sent[0].content
+    assert len(node.submitted) == 1
+    assert b"\r\nSubject: changes 1 to 1\r\n" in node.submitted[0].content
+    assert b"\r\nAuto-Submitted: auto-generated\r\n" in node.submitted[0].content
 
 
 async def test_changes_that_the_queue_refuses_stay_unmarked_and_are_sent_later(
@@ -201,7 +194,7 @@ async def test_changes_that_the_queue_refuses_stay_unmarked_and_are_sent_later(
     await sink._database.install(list(sink._tables.values()))
     place.query("INSERT INTO kinds VALUES ('steel')")
     node = sink.node
-    assert isinstance(node, Node)
+    assert isinstance(node, FailingNode)
     node.failures = 3
     assert len(await send_all(sink, place)) == 1
     await sink.stop()
@@ -276,7 +269,7 @@ async def copy_changes(source, target, schema, columns, statements, batch_max=10
             for statement in group.split(";"):
                 source.query(statement)
             while await sink._send_next():
-                delivery = await build_delivery(sink.node.sent[-1].content, key=str(len(sink.node.sent)))
+                delivery = await build_delivery(sink.node.submitted[-1].content, key=str(len(sink.node.submitted)))
                 assert await applier.deliver(delivery) == [APPLIED]
             for query in (f"SELECT * FROM {name} ORDER BY id" for name in schema):
                 assert target.query(query) == source.query(query)
