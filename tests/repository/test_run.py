@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -132,6 +133,12 @@ def test_every_bench_has_one_kind_and_a_name_of_its_own() -> None:
     programs = [path for path in BENCH.rglob("[a-z]*.py") if not path.is_relative_to(BENCH / "lab")]
     listed = {name for kind in benches.BENCH_KINDS for name in benches.list_benches(kind)}
     assert sorted(path.stem for path in programs) == sorted(listed)
+
+
+def test_the_manual_says_when_to_run_each_bench() -> None:
+    pages = "".join(Path(shell.ROOT, "docs", name).read_text() for name in ("contributing.md", "performance.md"))
+    names = [name for kind in benches.BENCH_KINDS if kind != "fuzzers" for name in benches.list_benches(kind)]
+    assert [name for name in names if not re.search(rf"(bench |`){name}\b", pages)] == []
 
 
 @pytest.mark.parametrize(
