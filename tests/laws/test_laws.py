@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 SEEDS = {
     "provider": (3, 7, 99, 1006, 1015, 2078, 4027),
     "node": (2, 7, 3005, 4031),
-    "mail": (3, 2056, 3020),
+    "mail": (3, 2056, 2068, 3020),
     "fault": (2, 9),
     "waiting": (2005, 2008, 2095),
 }
@@ -22,7 +22,7 @@ COSTLY_SEEDS = {
 }
 COSTLY_PAIRS = [(law, seed) for law, seeds in COSTLY_SEEDS.items() for seed in seeds]
 PAIRS = [(law, seed) for law in LAWS for seed in SEEDS[law]]
-WITH_KNOWN_CAUSE = {("mail", 2008), ("mail", 2035), ("mail", 2056)}
+WITH_KNOWN_CAUSE = {("mail", 2008), ("mail", 2035), ("mail", 2056), ("mail", 2068)}
 """No other pair may need a known cause, so that none can hide the return of a fault."""
 
 
