@@ -94,7 +94,8 @@ class Isolation:
             is_explained = is_of_network(incident.last) or (was_missed and incident.last.cause in ABSENCES)
             # The other nodes would repeat a RESOLVED of which they do not learn.
             is_end_told = any(sent.at_s > incident.alerted_at_s for sent in incident.told.values())
-            if has_just_ended and is_explained and not (_is_told(incident) or is_end_told):
+            is_untold = not (_is_told(incident) or is_end_told)
+            if has_just_ended and is_explained and is_untold:
                 del incidents.by_key[key]
 
     def select_news(self, news: list[News], *, has_failed: bool) -> list[News]:

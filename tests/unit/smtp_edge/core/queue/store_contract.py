@@ -137,7 +137,8 @@ class StoreContract:
         refused = Wait(WaitReason.EXITS_REFUSE, "550 no")
         await store.settle([build_deferral(first, 9, wait=refused), build_deferral(second, 9)])
         received_at = first.entry.received_at
-        assert await store.list_refused(10) == [("a", received_at, refused)]
+        (found,) = await store.list_refused(10)
+        assert (found.class_id, found.received_at, found.wait) == ("a", received_at, refused)
         assert [await store.find_oldest_unrefused(name) for name in "ab"] == [None, received_at]
 
     async def test_all_that_a_delivery_remembers_is_stored(self, store: DatabaseStore) -> None:
