@@ -108,6 +108,11 @@ class Seen:
     bounced_at: dict[str, float] = field(default_factory=dict)
     met_fault: set[Mail] = field(default_factory=set)
     """The messages that have got the provider's words."""
+    at_idle_spare: set[str] = field(default_factory=set)
+    """The dead addresses and the spam that the spare has refused since it last accepted mail.
+
+    After three refusals in a row, such mail stays with its host until that accepts a message (`docs/refusals.md`).
+    """
     attempts: int = 0
 
     def list_good(self) -> list[str]:
@@ -230,6 +235,8 @@ class Provider:
         if reply := self._refuse(Stage.DOT, addresses[0]):
             return reply
         self._seen.arrivals.update(addresses)
+        if not self._is_faulty:
+            self._seen.at_idle_spare.clear()
         return await self._accept(job, client)
 
     def _refuse(self, stage: Stage, address: str, later_s: float = 0.0) -> Reply | None:
@@ -239,7 +246,11 @@ class Provider:
                 self._seen.met_fault.add(self._mail[address])
             return day.words.reply
         flaw_stage, reply = BAD_REPLIES.get(find_flaw(address), (None, None))
-        return reply if stage is flaw_stage else None
+        if stage is not flaw_stage:
+            return None
+        if not self._is_faulty and find_flaw(address) in ("unknown user", "spam"):
+            self._seen.at_idle_spare.add(address)
+        return reply
 
     def _is_closed(self, at: float) -> bool:
         """Return True during an outage or while the cap is full. Otherwise count one more use of the cap."""
@@ -336,5 +347,7 @@ def list_breaches(seen: Seen) -> Iterator[str]:
         yield f"{len(waiting)} of {len(good)} good recipients still wait"
     if doubled := [address for address in good if seen.arrivals[address] > 1]:
         yield f"{len(doubled)} of {len(good)} good recipients get their mail twice"
-    if overdue := list(filter(find_flaw, seen.list_waiting())):
+    if overdue := [
+        address for address in seen.list_waiting() if find_flaw(address) and address not in seen.at_idle_spare
+    ]:
         yield f"{len(overdue)} bad recipients have not bounced, the first of them {overdue[0]}"
