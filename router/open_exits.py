@@ -14,13 +14,13 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from router.choice import ways
+from router.choice import exit_paths
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.decision import Hop, HopState
 from router.health.evidence import Evidence
-from router.health.faults import Proof, Scope
-from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Streak, is_firm
+from router.health.faults import FaultId, Scope
+from router.health.streaks import ABOUT_MESSAGE_OR_SENDER, ExitRecord, Streak, is_persistent
 from router.health.suspensions import WAKE_AFTER_S, Suspensions
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
@@ -68,7 +68,7 @@ class OpenExits:
                 opened.setdefault(class_id, set()).add(opening.hop)
                 if opening.disproved is not None:
                     opening.disproved.pause.end(now)
-                    opening.disproved.repeat_pause.end(now)
+                    opening.disproved.retry_pause.end(now)
         return opened
 
     def list_working(self, view: ClassView, now: float) -> set[Hop]:
@@ -79,22 +79,22 @@ class OpenExits:
 
     def list_refusing_all(self, view: ClassView) -> set[Hop]:
         """Return the exits of a class that seem to refuse or defer the mail of all routes."""
-        links = filter(None, map(self.adjacency.get, ways.list_route_exits(view)))
+        links = filter(None, map(self.adjacency.get, exit_paths.list_route_exits(view)))
         return {link.hop for link in links if self._refuses_all(link, view.destination.class_id)}
 
     def _refuses_all(self, link: MeasuredLink, class_id: str) -> bool:
         deferrals = link.deferrals
-        if deferrals is not None and deferrals.are_of_all_mail and not deferrals.only_domain:
+        if deferrals is not None and deferrals.defers_all_mail and not deferrals.only_domain:
             return True
         record = self.suspensions.get_record(link.hop, class_id)
-        if record is None or record.all.cause is None:
+        if record is None or record.all_mail.cause is None:
             return False
-        return is_firm(record.all.cause.reading) and _concerns_all_routes(record.all)
+        return is_persistent(record.all_mail.cause.reading) and _concerns_all_routes(record.all_mail)
 
     def _list_openings(self, view: ClassView, now: float) -> set[Opening]:
         """Return how the mail of a class may get out. Paths are searched only if an exit is not open here."""
         class_id = view.destination.class_id
-        exits = ways.list_route_exits(view).difference(self.views.set_aside)
+        exits = exit_paths.list_route_exits(view).difference(self.views.set_aside)
         links = [link for link in map(self.adjacency.get, exits) if link is not None and link.usable]
         own = {link.hop for link in links if self._is_open(link, view, now)}
         openings = {Opening(hop, Access.OWN_LINK) for hop in own}
@@ -110,7 +110,7 @@ class OpenExits:
         lacks_quota = link.is_quota_spent and view.destination.priority is not Priority.HIGH
         defers = link.deferrals is not None and link.deferrals.is_outage(now)
         record = self.suspensions.get_record(link.hop, view.destination.class_id)
-        refuses = record is not None and _has_left_mail(record.all, now)
+        refuses = record is not None and _has_left_mail(record.all_mail, now)
         hangs = link.hangs.is_ejected or link.opens_no_session  # a lone message cannot eject its host
         return not any((hangs, lacks_quota, defers, refuses))
 
@@ -118,36 +118,36 @@ class OpenExits:
         """Yield an opening for the deferrals of a host, and for each of its streaks of refusals, that are disproved."""
         hop = link.hop
         is_over = self.evidence.is_over
-        works_elsewhere = is_over(Proof(hop, Scope.MAIL), HopState.REFUSING)
+        works_elsewhere = is_over(FaultId(hop, Scope.MAIL), HopState.REFUSING)
         if link.deferrals is not None and link.deferrals.messages and works_elsewhere:
             yield Opening(hop, Access.DISPROOF)
         record = self.suspensions.get_record(hop, class_id)
         if record is None:
             return
-        takes_other_mail = works_elsewhere or link.accepted_at > record.all.seen_at
-        takes_such_mail = is_over(Proof(hop, Scope.CLASS, class_id), HopState.REFUSING)
-        is_disproved = takes_such_mail or (takes_other_mail and _concerns_all_routes(record.all))
+        takes_other_mail = works_elsewhere or link.accepted_at > record.all_mail.seen_at
+        takes_such_mail = is_over(FaultId(hop, Scope.CLASS, class_id), HopState.REFUSING)
+        is_disproved = takes_such_mail or (takes_other_mail and _concerns_all_routes(record.all_mail))
         if is_disproved and not _is_of_domain(record, link):
-            yield Opening(hop, Access.DISPROOF, record.all)
+            yield Opening(hop, Access.DISPROOF, record.all_mail)
         for name, streak in record.list_sender_streaks():
-            if streak.cause is not None and is_over(Proof(hop, Scope.SENDER, class_id, name), HopState.REFUSING):
+            if streak.cause is not None and is_over(FaultId(hop, Scope.SENDER, class_id, name), HopState.REFUSING):
                 yield Opening(hop, Access.DISPROOF, streak)
 
 
 def _has_left_mail(streak: Streak, now: float) -> bool:
     """Return True if a streak of refusals may be the host's fault, and some mail will not be retried soon by itself."""
-    may_blame_host = any(refusal.reading.about not in NOT_ABOUT_EVERYBODY for refusal in streak.refused.values())
-    is_outage = may_blame_host or streak.is_long or streak.cause is not None
-    return streak.kept_mail or (is_outage and now - streak.since >= WAKE_AFTER_S)
+    may_blame_host = any(refusal.reading.about not in ABOUT_MESSAGE_OR_SENDER for refusal in streak.refused.values())
+    is_outage = may_blame_host or streak.refuses_all or streak.cause is not None
+    return streak.has_deferred_mail or (is_outage and now - streak.since >= WAKE_AFTER_S)
 
 
 def _is_of_domain(record: ExitRecord, link: MeasuredLink) -> bool:
     """Return True if a host refuses only one domain, and has already done so while it accepted other mail."""
-    streak = record.domains.get(record.all.only_domain)
+    streak = record.domains.get(record.all_mail.only_domain)
     return streak is not None and streak.since < link.accepted_at < streak.seen_at
 
 
 def _concerns_all_routes(streak: Streak) -> bool:
     refusals = filter(None, (streak.cause, *streak.refused.values()))
     blames_exit = any(refusal.reading.about in ABOUT_THE_EXIT for refusal in refusals)
-    return blames_exit and not streak.is_of_route
+    return blames_exit and not streak.is_route_specific

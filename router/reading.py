@@ -131,7 +131,7 @@ class Reading:
     """True if a 4yz reply in unknown words has some of a verdict, so that no other provider should get the message."""
 
     @property
-    def may_be_own_fault(self) -> bool:
+    def may_be_host_fault(self) -> bool:
         """True for a 5yz reply that a host may give to good mail during an outage, or while a cap is full.
 
         A mail store is believed if it gives a reason. Replies about limits bounce nothing anyway.

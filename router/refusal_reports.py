@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from router.choice import ways
+from router.choice import exit_paths
 from router.choice.class_views import ClassViews
 from router.decision import NO_CHANGES, Hop, RoutingChanges
 from router.health.blocks import Block
-from router.health.doubt import Repeat
 from router.health.evidence import CONFIRM_S
-from router.health.streaks import Refusal, is_firm
-from router.health.suspensions import Addressing, Suspensions
+from router.health.streaks import Refusal, is_persistent
+from router.health.suspensions import EnvelopeKey, Suspensions
+from router.health.unconfirmed import RetryDecision
 from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.reading import About
@@ -28,18 +28,20 @@ class RefusalReports:
         self._adjacency = adjacency
         self._limits = limits
 
-    def begin_trial(self, hop: Hop, class_id: str, mail: Addressing, now: float) -> RoutingChanges:
+    def begin_test(self, hop: Hop, class_id: str, mail: EnvelopeKey, now: float) -> RoutingChanges:
         """Record that a hop, which may be suspended, is sent a message that it has not refused before."""
-        turn_s = self._limits.find_scarce_turn_s(hop, now)
-        return self._forget_changed(self._suspensions.begin_trial(hop, class_id, mail, now, turn_s), class_id)
+        send_interval_s = self._limits.find_scarce_turn_s(hop, now)
+        return self._forget_changed(
+            self._suspensions.note_new_attempt(hop, class_id, mail, now, send_interval_s), class_id
+        )
 
-    def begin_repeat(self, hop: Hop, class_id: str, sender: str, now: float) -> None:
+    def begin_retry(self, hop: Hop, class_id: str, sender: str, now: float) -> None:
         """Record that a hop, which may be suspended, is sent a message that it has refused before."""
-        self._suspensions.begin_repeat(hop, class_id, sender, now)
+        self._suspensions.begin_retry(hop, class_id, sender, now)
 
-    def take_turn(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> Repeat:
+    def decide_retry(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RetryDecision:
         """Decide whether a message that waits after a doubted refusal is sent to the same smart host again now."""
-        return self._suspensions.take_turn(hop, class_id, refusal, now)
+        return self._suspensions.decide_retry(hop, class_id, refusal, now)
 
     def note_refused(
         self, hop: Hop, class_id: str, refusal: Refusal, now: float, named: Sequence[Hop] = ()
@@ -52,16 +54,16 @@ class RefusalReports:
         view = self._views.get(class_id, now)
         is_about_address = refusal.reading.about is About.ADDRESS  # this node's IP address; peers have other ones
         has_other_address = is_about_address and any(link.hop.name in view.remote_exits for link in view.peers)
-        exits = {hop, *ways.list_route_exits(view), *named}
+        exits = {hop, *exit_paths.list_route_exits(view), *named}
         has_other_exit = len(exits) > 1 or has_other_address
-        if not (is_firm(refusal.reading) or has_other_exit):
+        if not (is_persistent(refusal.reading) or has_other_exit):
             return NO_CHANGES
         record = self._suspensions.get_record(hop, class_id)
-        if record is not None and record.all.refused and (link := self._adjacency.get(hop)) is not None:
-            record.all.is_of_route = link.accepted_at > record.all.since + CONFIRM_S
+        if record is not None and record.all_mail.refused and (link := self._adjacency.get(hop)) is not None:
+            record.all_mail.is_route_specific = link.accepted_at > record.all_mail.since + CONFIRM_S
         return self._forget_changed(self._suspensions.note_refused(hop, class_id, refusal, now), class_id)
 
-    def note_accepted(self, hop: Hop, class_id: str, mail: Addressing, began: float, now: float) -> RoutingChanges:
+    def note_accepted(self, hop: Hop, class_id: str, mail: EnvelopeKey, began: float, now: float) -> RoutingChanges:
         """Record that a hop has accepted a message, sent at the time `began`, of a class that exits have refused."""
         return self._forget_changed(self._suspensions.note_accepted(hop, class_id, mail, began, now), class_id)
 
@@ -75,18 +77,18 @@ class RefusalReports:
         return self._suspensions.note_refuted(hop, class_id, refusal, now)
 
     def note_taken_elsewhere(
-        self, refused_by: Collection[Hop], class_id: str, mail: Addressing, now: float
+        self, refused_by: Collection[Hop], class_id: str, mail: EnvelopeKey, now: float
     ) -> RoutingChanges:
         """Record that another hop has accepted a message which these exits have just refused."""
         return self._forget_changed(self._suspensions.note_taken_elsewhere(refused_by, class_id, mail, now), class_id)
 
-    def allow_move(self, hop: Hop, mail: Addressing) -> bool:
+    def try_spend_failover_budget(self, hop: Hop, mail: EnvelopeKey) -> bool:
         """Count a message that leaves an exit after an unexplained refusal. Return False if too many have done so."""
-        return self._suspensions.allowances.spend(hop, mail.sender, mail.message)
+        return self._suspensions.failover_budgets.spend(hop, mail.sender, mail.message)
 
     def forbid_moves(self, hop: Hop, sender: str) -> None:
         """Record that a sender's mail already had to stay with an exit before the node was started."""
-        self._suspensions.allowances.use_up(hop, sender)
+        self._suspensions.failover_budgets.use_up(hop, sender)
 
     def set_blocks(self, blocks: Collection[Block], now: float) -> RoutingChanges:
         """Keep the mail of each of these domains from the exit that is blocked there, and end all other blocks."""

@@ -96,7 +96,7 @@ class Backlogs:
         waiting_count = max(1, self.count_waiting(class_id))
         return math.ceil(waiting_count - self.read_traffic(class_id).leaving_mps(now))
 
-    def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
+    def note_submissions(self, counts: Mapping[str, int], now: float) -> None:
         """Update the moving average of the messages a second that clients submit in each class.
 
         `counts` has the messages since the last call, by class id. A class whose rate has faded away is forgotten.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from router.choice.bars import Bar, Reason
+from router.choice.exclusions import Exclusion, ExclusionReason
 from router.choice.tier import PeerPath, Tier
 from router.decision import MX, Hop, Pin
 from router.links.measured_link import MeasuredLink
@@ -33,7 +33,7 @@ class ClassView:
     """Returns the distance of each peer from an exit without this node, by node id. It can take milliseconds."""
 
     # -- what is left out --
-    bars: Mapping[Hop, Bar]
+    exclusions: Mapping[Hop, Exclusion]
     """The hops that no mail of the class may use. They are not among `exits` and `peers`."""
     blocking_rules: Sequence[str]
     """The rules of the policy that exclude working hops, if they leave the class without a path."""
@@ -64,9 +64,9 @@ class ClassView:
         """Return the link to one of the class's exits or peers, or None."""
         return next((link for link in (*self.exits, *self.peers) if link.hop == hop), None)
 
-    def list_barred(self, *reasons: Reason) -> list[Hop]:
+    def list_excluded(self, *reasons: ExclusionReason) -> list[Hop]:
         """Return the hops that the class may not use for one of these reasons."""
-        return [hop for hop, bar in self.bars.items() if bar.reason in reasons]
+        return [hop for hop, exclusion in self.exclusions.items() if exclusion.reason in reasons]
 
     def list_paths(self) -> Sequence[PeerPath]:
         """Return the paths to all tiers for a message that has not been at another node."""
@@ -83,7 +83,7 @@ class ClassView:
         """
         if not self.tiers or not self.tiers[-1].cost:  # the last tier is the dearest
             return False
-        known = set(self.bars).union(*(tier.hops for tier in self.tiers))
+        known = set(self.exclusions).union(*(tier.hops for tier in self.tiers))
         return not {hop.id for hop in known}.issuperset(self.destination.exits)
 
     def list_working_tiers(self) -> list[Tier]:

@@ -14,15 +14,15 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from router.choice.backlog import Backlogs
-from router.choice.case import Case
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
+from router.choice.context import RoutingContext
 from router.choice.overflow import SETTLE_S, STALE_S, OverflowDetector
 from router.decision import Hop, RouteQuery
 from router.policy import DestinationClass
 from router.priority import NORMAL
 
-DEMANDS_KEPT_S = 0.5
+CLAIMS_KEPT_S = 0.5
 """Demands are computed again after this time, which is also the interval at which nodes advertise their backlogs."""
 LOSS_PER_GAIN_MAX = 6
 """Mail that has waited gives way only if its class loses at most this many times what the competitor gains.
@@ -32,7 +32,7 @@ long at worst as it would without its further exits. With a lower one, those exi
 """
 
 
-class Batch(NamedTuple):
+class Workload(NamedTuple):
     """The backlog of a class, and the messages a second of the exits that its competitor lacks."""
 
     backlog: int
@@ -40,7 +40,7 @@ class Batch(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Demand:
+class ExitClaim:
     """A competing class's demand for some exits of a class. It holds while the competitor has waiting mail."""
 
     class_id: str
@@ -51,9 +51,9 @@ class Demand:
     """Whether the competitor's gain outweighs the loss of the class that gives way."""
 
 
-class CachedDemands(NamedTuple):
+class CachedClaims(NamedTuple):
     computed_at: float
-    demands: list[Demand]
+    claims: list[ExitClaim]
 
 
 class Competition:
@@ -63,57 +63,59 @@ class Competition:
         self._views = views
         self._backlogs = backlogs
         self._overflow = overflow
-        self._demands: dict[str, CachedDemands] = {}
+        self._claims: dict[str, CachedClaims] = {}
         """The demands on each class, by its id."""
 
-    def list_ceded(self, case: Case) -> list[Hop]:
+    def list_ceded(self, context: RoutingContext) -> list[Hop]:
         """Return the shared exits that a message must leave to other classes, which would otherwise finish later.
 
         The message always keeps at least one exit. Urgent mail keeps all.
         """
-        query = case.query
-        if len(case.view.destination.exits) < 2 or len(self._views.classes) < 2:
+        query = context.query
+        if len(context.view.destination.exits) < 2 or len(self._views.classes) < 2:
             return []
-        demands = self._get_demands(case.view, case.now)
-        if not demands or query.urgent:
+        claims = self._get_claims(context.view, context.now)
+        if not claims or query.urgent:
             return []
-        available = self._list_exits_in_use(query, case.view, case.now).difference(case.bars, case.futile)
+        available = self._list_exits_in_use(query, context.view, context.now).difference(
+            context.exclusions, context.excluded_everywhere
+        )
         kept = available
-        for demand in demands:
-            if remaining := kept - self._list_demanded(case, demand):
+        for claim in claims:
+            if remaining := kept - self._list_claimed(context, claim):
                 kept = remaining
         return sorted(available - kept)
 
-    def _list_demanded(self, case: Case, demand: Demand) -> frozenset[Hop]:
+    def _list_claimed(self, context: RoutingContext, claim: ExitClaim) -> frozenset[Hop]:
         """Return the shared exits that a message must leave to one competing class of mail now.
 
-        `demand` names the competitor and the exits that both use. A competitor with waiting mail gets all of them. One
+        `claim` names the competitor and the exits that both use. A competitor with waiting mail gets all of them. One
         that has delivered mail lately, but has none waiting, gets those with only one free slot. It gets none if it
         would gain too little, and this message's own class has been waiting for a while.
         """
-        now = case.now
-        own = self._overflow.find_waiting(case.query.class_id, now)
-        if not demand.is_worthwhile and own is not None and own.compute_age_s(now) > SETTLE_S:
+        now = context.now
+        own = self._overflow.find_waiting(context.query.class_id, now)
+        if not claim.is_worthwhile and own is not None and own.compute_age_s(now) > SETTLE_S:
             return frozenset()
-        theirs = self._overflow.find_waiting(demand.class_id, now)
-        if demand.waits_elsewhere or (theirs is not None and theirs.cohorts):
-            return demand.exits
-        if self._backlogs.read_traffic(demand.class_id).delivered.read(now) * STALE_S > 1:
-            return demand.exits & {link.hop for link in case.view.exits if link.is_down_to_last_slot}
+        theirs = self._overflow.find_waiting(claim.class_id, now)
+        if claim.waits_elsewhere or (theirs is not None and theirs.cohorts):
+            return claim.exits
+        if self._backlogs.read_traffic(claim.class_id).delivered.read(now) * STALE_S > 1:
+            return claim.exits & {link.hop for link in context.view.exits if link.is_down_to_last_slot}
         return frozenset()
 
-    def _get_demands(self, view: ClassView, now: float) -> list[Demand]:
+    def _get_claims(self, view: ClassView, now: float) -> list[ExitClaim]:
         """Return the claims of competing classes on the exits of a class, the largest backlog first.
 
-        The result is cached for `DEMANDS_KEPT_S`.
+        The result is cached for `CLAIMS_KEPT_S`.
         """
         class_id = view.destination.class_id
-        cached = self._demands.get(class_id)
-        if cached is None or now - cached.computed_at >= DEMANDS_KEPT_S:
-            demands = [self._find_demand(view, other, now) for other in self._list_competitors(view.destination, now)]
-            cached = CachedDemands(now, [demand for demand in demands if demand is not None])
-            self._demands[class_id] = cached
-        return cached.demands
+        cached = self._claims.get(class_id)
+        if cached is None or now - cached.computed_at >= CLAIMS_KEPT_S:
+            claims = [self._find_claim(view, other, now) for other in self._list_competitors(view.destination, now)]
+            cached = CachedClaims(now, [claim for claim in claims if claim is not None])
+            self._claims[class_id] = cached
+        return cached.claims
 
     def _list_competitors(self, destination: DestinationClass, now: float) -> list[str]:
         """Return the ids of the other classes with mail that share an exit with a class, the largest backlog first.
@@ -129,7 +131,7 @@ class Competition:
                 competitors.append(class_id)
         return sorted(competitors, key=lambda name: (self._backlogs.sum_cluster(name, now), name), reverse=True)
 
-    def _find_demand(self, view: ClassView, competitor: str, now: float) -> Demand | None:
+    def _find_claim(self, view: ClassView, competitor: str, now: float) -> ExitClaim | None:
         """Return a competing class's claim on the exits that it shares with the class of `view`, or None.
 
         The competitor has a claim if it would need longer for its backlog, were each class to use only the exits that
@@ -140,21 +142,21 @@ class Competition:
         their_exits = self._list_exits_in_use(RouteQuery(competitor), self._views.get(competitor, now), now)
         if our_exits <= their_exits or our_exits.isdisjoint(their_exits):
             return None
-        ours = self._measure_batch(class_id, our_exits - their_exits, now)
-        theirs = self._measure_batch(competitor, their_exits - our_exits, now)
+        ours = self._measure_workload(class_id, our_exits - their_exits, now)
+        theirs = self._measure_workload(competitor, their_exits - our_exits, now)
         # This compares the two quotients of backlog and rate. It multiplies, because their rate may be 0.
         if ours.backlog * theirs.own_mps >= theirs.backlog * ours.own_mps:
             return None
         shared = our_exits & their_exits
-        return Demand(
+        return ExitClaim(
             competitor,
             shared,
-            waits_elsewhere=self._backlogs.get_age_elsewhere_s(competitor) > DEMANDS_KEPT_S,
-            is_worthwhile=is_worth_giving_way(ours, theirs, self._sum_mps(shared)),
+            waits_elsewhere=self._backlogs.get_age_elsewhere_s(competitor) > CLAIMS_KEPT_S,
+            is_worthwhile=is_worth_ceding(ours, theirs, self._sum_mps(shared)),
         )
 
-    def _measure_batch(self, class_id: str, own_exits: frozenset[Hop], now: float) -> Batch:
-        return Batch(max(1, self._backlogs.sum_cluster(class_id, now).backlog), self._sum_mps(own_exits))
+    def _measure_workload(self, class_id: str, own_exits: frozenset[Hop], now: float) -> Workload:
+        return Workload(max(1, self._backlogs.sum_cluster(class_id, now).backlog), self._sum_mps(own_exits))
 
     def _sum_mps(self, exits: frozenset[Hop]) -> float:
         return sum(map(self._views.topology.estimate_exit_mps, sorted(exits)))
@@ -171,16 +173,16 @@ class Competition:
         return frozenset(link.hop for link in own).union(*remote) - stalled
 
 
-def is_worth_giving_way(ours: Batch, theirs: Batch, shared_mps: float) -> bool:
+def is_worth_ceding(ours: Workload, theirs: Workload, shared_mps: float) -> bool:
     """Return True if our batch should leave the shared exits to theirs, instead of taking turns there."""
     loss = _estimate_end_s(ours, theirs, shared_mps, 0) / _estimate_end_s(ours, theirs, shared_mps, 0.5) - 1
     gain = 1 - _estimate_end_s(theirs, ours, shared_mps, 1) / _estimate_end_s(theirs, ours, shared_mps, 0.5)
     return loss <= LOSS_PER_GAIN_MAX * gain
 
 
-def _estimate_end_s(batch: Batch, other: Batch, shared_mps: float, part: float) -> float:
+def _estimate_end_s(workload: Workload, other: Workload, shared_mps: float, part: float) -> float:
     """Return when a batch ends that has a `part` of the shared exits until the other has ended, and then all."""
-    mps = batch.own_mps + part * shared_mps
+    mps = workload.own_mps + part * shared_mps
     other_mps = other.own_mps + (1 - part) * shared_mps
-    together_s = min(batch.backlog / mps, other.backlog / other_mps)
-    return together_s + (batch.backlog - together_s * mps) / (batch.own_mps + shared_mps)
+    together_s = min(workload.backlog / mps, other.backlog / other_mps)
+    return together_s + (workload.backlog - together_s * mps) / (workload.own_mps + shared_mps)

@@ -96,12 +96,12 @@ class Credits:
 
         `diverted` mail, which some exit refuses, has separate credit, and so has urgent mail.
         """
-        if not query.urgent and not diverted and self._would_only_swap(link, view, now):
+        if not query.urgent and not diverted and self._is_peer_as_busy(link, view, now):
             return 0
         traffic = self._backlogs.read_traffic(query.class_id)
         return traffic.read_credit(link.hop.name, query.urgent, diverted).count_left(now)
 
-    def _would_only_swap(self, link: MeasuredLink, view: ClassView, now: float) -> bool:
+    def _is_peer_as_busy(self, link: MeasuredLink, view: ClassView, now: float) -> bool:
         """Return True if sending mail to a peer gains nothing, because it has a backlog and is not twice as quick.
 
         Two such nodes would only exchange their mail. The rates of deliveries are compared, and then those of
@@ -164,18 +164,18 @@ class Credits:
         if granted is None:
             return
         if granted.count is None:
-            allowance = self._estimate_allowance(hop, class_id, granted.backlog, credit.accepted.read(now), now)
+            grant = self._estimate_grant(hop, class_id, granted.backlog, credit.accepted.read(now), now)
         else:
-            allowance = Grant(granted.count, granted.pause_s)
-        credit.count = allowance.messages
+            grant = Grant(granted.count, granted.pause_s)
+        credit.count = grant.messages
         credit.wait_s = granted.wait_s
         credit.granted_at = now
         credit.resumes_at = -math.inf
-        if not allowance.messages:
-            credit.resumes_at = now + min(allowance.pause_s, PAUSE_MAX_S)
+        if not grant.messages:
+            credit.resumes_at = now + min(grant.pause_s, PAUSE_MAX_S)
             heapq.heappush(self._pause_ends, credit.resumes_at)
 
-    def _estimate_allowance(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Grant:
+    def _estimate_grant(self, hop: Hop, class_id: str, backlog: int, accepted_mps: float, now: float) -> Grant:
         """Estimate how many more messages a peer of release 0.1.0 can take, which reports only its backlog.
 
         The peer may hold two messages, plus as many as it can pass on soon. `accepted_mps`, the rate at which it has

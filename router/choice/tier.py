@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from operator import attrgetter
 
-from router.choice.bars import Bar, Reason
+from router.choice.exclusions import Exclusion, ExclusionReason
 from router.choice.peer_network import PeerNetwork
 from router.decision import MX, Hop, Rule
 from router.links.measured_link import MeasuredLink
@@ -41,26 +41,28 @@ class PeerPath:
 
 
 @value
-class Way:
+class ExitPath:
     """A way out of the cluster: a first hop, and an exit to which it leads. For an own exit, both are the same."""
 
     link: MeasuredLink
     exit: Hop
     length: float = 0.0
     """For a peer, the length of the shortest path that begins with it."""
-    bars: tuple[Bar, ...] = ()
-    """What keeps one message from the first hop or from the exit. `router.choice.ways` adds these."""
+    exclusions: tuple[Exclusion, ...] = ()
+    """What keeps one message from the first hop or from the exit. `router.choice.exit_paths` adds these."""
 
     @property
-    def is_futile(self) -> bool:
+    def is_excluded_everywhere(self) -> bool:
         """Whether the message would gain nothing by setting out on this way."""
-        return any(bar.reason.at_every_node for bar in self.bars)
+        return any(exclusion.reason.at_every_node for exclusion in self.exclusions)
 
-    def is_open(self, despite: Collection[Reason] = ()) -> bool:
+    def is_open(self, despite: Collection[ExclusionReason] = ()) -> bool:
         """Return True if the way is worth waiting for, because it is at most busy or barred for the reasons given."""
-        return self.link.in_service and all(bar.reason.is_busy or bar.reason in despite for bar in self.bars)
+        return self.link.in_service and all(
+            exclusion.reason.is_busy or exclusion.reason in despite for exclusion in self.exclusions
+        )
 
-    def works(self, despite: Collection[Reason] = ()) -> bool:
+    def works(self, despite: Collection[ExclusionReason] = ()) -> bool:
         """Return True if the way is open, and its first hop is not on trial after a failure."""
         return self.link.usable and self.is_open(despite)
 
@@ -89,8 +91,8 @@ class Tier:
     """Whether this node is being emptied, and so uses the exits of all other nodes beside its own."""
     _paths: dict[tuple[Trace, bool], Sequence[PeerPath]] = field(default_factory=dict)
     """A cache of the paths by trace, and by whether they are detours."""
-    _ways: dict[tuple[Rule, Trace], Sequence[Way]] = field(default_factory=dict)
-    """A cache of `list_ways`."""
+    _exit_paths: dict[tuple[Rule, Trace], Sequence[ExitPath]] = field(default_factory=dict)
+    """A cache of `list_exit_paths`."""
     _unfed_exits: dict[str, tuple[MeasuredLink, ...]] = field(default_factory=dict)
     """A cache of `_list_unfed_exits`."""
 
@@ -137,17 +139,19 @@ class Tier:
                 self._paths[key] = self._search_paths(avoided=within_reach, feeders=within_reach - self.excluded_relays)
         return self._paths[key]
 
-    def list_ways(self, rule: Rule, trace: Trace) -> Sequence[Way]:
+    def list_exit_paths(self, rule: Rule, trace: Trace) -> Sequence[ExitPath]:
         """Return pairs of a peer and an exit to which it leads, the shortest path first. The result is cached.
 
         `rule` selects the kind of path, such as a detour. `trace` has the nodes that the message has visited.
         """
-        if (rule, trace) not in self._ways:
-            if len(self._ways) >= TRACES_MAX:
-                self._ways.clear()
+        if (rule, trace) not in self._exit_paths:
+            if len(self._exit_paths) >= TRACES_MAX:
+                self._exit_paths.clear()
             paths = self._list_paths_by_rule(rule, trace)
-            self._ways[rule, trace] = [Way(path.link, hop, path.length) for path in paths for hop in sorted(path.exits)]
-        return self._ways[rule, trace]
+            self._exit_paths[rule, trace] = [
+                ExitPath(path.link, hop, path.length) for path in paths for hop in sorted(path.exits)
+            ]
+        return self._exit_paths[rule, trace]
 
     def _list_paths_by_rule(self, rule: Rule, trace: Trace) -> Sequence[PeerPath]:
         """Return the paths through peers of one kind, for a message that has visited the nodes in `trace`.

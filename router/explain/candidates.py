@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeRecord
 from router.choice.backlog import Backlogs
-from router.choice.case import Case
-from router.choice.gate import OF_HANGS, OUTRANKING
+from router.choice.context import RoutingContext
+from router.choice.gate import DEMOTION_REASONS, HANG_REASONS
 from router.choice.next_hop import NextHopChooser
 from router.class_ids import name_route
 from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
@@ -46,10 +46,10 @@ class Candidates:
 
         Links to the MX hosts of other domains are left out, because there can be thousands.
         """
-        case = self.decided.case
-        rank_here = _compute_rank_here(case)
+        context = self.decided.context
+        rank_here = _compute_rank_here(context)
         shares = self._plan_shares()
-        shown = [link for link in links if link.hop.kind is not MX or link in case.view.exits]
+        shown = [link for link in links if link.hop.kind is not MX or link in context.view.exits]
         return sorted((self._build(link, shares.get(link.hop, 0.0), rank_here) for link in shown), key=_get_order)
 
     def _plan_shares(self) -> dict[Hop, float]:
@@ -60,7 +60,7 @@ class Candidates:
         """
         weights = self._weigh_exits()
         total = sum(weights.values())
-        exits = self._select_open(self.decided.case.view.exits)
+        exits = self._select_open(self.decided.context.view.exits)
         promised = {
             link.hop: link.terms.share for link in exits if link.terms.share * total > weights.get(link.hop, 0.0)
         }
@@ -74,7 +74,7 @@ class Candidates:
         Load-balancing weights compare only exits of equal cost. If several costs are in use, recent mail is counted
         instead.
         """
-        now = self.decided.case.now
+        now = self.decided.context.now
         tiers = self.decided.tiers_in_use
         links = self._select_open(link for tier in tiers for link in tier.exits)
         if len(tiers) > 1:
@@ -84,7 +84,9 @@ class Candidates:
     def _select_open(self, exits: Iterable[MeasuredLink]) -> list[MeasuredLink]:
         """Return the exits that take ordinary mail: they are usable, have quota, do not hang and are not suspended."""
         usable = [link for link in exits if link.usable and not link.is_quota_spent]
-        usable = [link for link in usable if not self.decided.case.is_barred(link.hop, *OUTRANKING, *OF_HANGS)]
+        usable = [
+            link for link in usable if not self.decided.context.is_excluded(link.hop, *DEMOTION_REASONS, *HANG_REASONS)
+        ]
         return [link for link in usable if link.hop not in self.decided.closed]
 
     def _build(self, link: MeasuredLink, share: float, rank_here: float | None) -> Candidate:
@@ -92,11 +94,11 @@ class Candidates:
 
         `share` is the link's planned part of the mail. A rank is a distance from the nearest exit.
         """
-        case = self.decided.case
-        view = case.view
-        now = case.now
-        class_id = case.query.class_id
-        allowed_count = self.chooser.count_allowed(link, case.query, view, now)
+        context = self.decided.context
+        view = context.view
+        now = context.now
+        class_id = context.query.class_id
+        allowed_count = self.chooser.count_allowed(link, context.query, view, now)
         judgement = judge(self.decided, link, allowed_count)
         is_of_use = link.hop in self.decided.paths or link in view.exits
         relay = None if link.is_exit else self.relays.get(link.hop.name)
@@ -109,7 +111,7 @@ class Candidates:
             backlog_there=0 if link.is_exit else self.backlogs.there(link.hop.name, class_id).backlog_count,
             backlog_age_s=relay.load_age_s if relay is not None else None,
             rank_here=rank_here,
-            rank_there=_compute_rank_there(case, link),
+            rank_there=_compute_rank_there(context, link),
             availability=link.estimate_availability(now),
             reliability=link.estimate_reliability(now),
             samples=round(link.reliability.count(now).attempts + link.borrowed_attempts),
@@ -132,8 +134,8 @@ class Candidates:
 
     def _compute_flow_share(self, link: MeasuredLink) -> float | None:
         """Return the part of the recent mail that a peer or all exits have taken, or None if no peer has taken any."""
-        now = self.decided.case.now
-        traffic = self.backlogs.read_traffic(self.decided.case.query.class_id)
+        now = self.decided.context.now
+        traffic = self.backlogs.read_traffic(self.decided.context.query.class_id)
         if not traffic.forwarded.read(now):
             return None
         if link.is_exit:
@@ -157,16 +159,16 @@ def _estimate_capacity_mps(link: MeasuredLink, now: float) -> float:
     return max(mps, min(link.speed.mps, allowed_mps))
 
 
-def _compute_rank_here(case: Case) -> float | None:
+def _compute_rank_here(context: RoutingContext) -> float | None:
     """Return this node's distance from an exit, which includes the exit's cost, or None if it reaches none."""
-    lengths = [link.weight(case.now) + link.terms.cost for link in case.view.exits if link.usable]
-    lengths += [path.length + tier.cost for tier in case.view.tiers for path in tier.list_paths(())]
+    lengths = [link.weight(context.now) + link.terms.cost for link in context.view.exits if link.usable]
+    lengths += [path.length + tier.cost for tier in context.view.tiers for path in tier.list_paths(())]
     return min(lengths, default=None)
 
 
-def _compute_rank_there(case: Case, link: MeasuredLink) -> float | None:
+def _compute_rank_there(context: RoutingContext, link: MeasuredLink) -> float | None:
     """Return the distance from an exit that remains after a link, plus the link's own distance."""
-    rank = 0.0 if link.is_exit else case.view.compute_ranks().get(link.hop.name)
+    rank = 0.0 if link.is_exit else context.view.compute_ranks().get(link.hop.name)
     return None if rank is None else rank + link.distance
 
 
@@ -190,7 +192,7 @@ def add_condition(candidate: Candidate, condition: Condition, class_id: str, now
     reason = candidate.reason
     if condition.fault is not None and condition.fault.streak is not None:
         lasted_s = now - condition.fault.streak.since
-        seen_in = condition.fault.proof.class_id
+        seen_in = condition.fault.fault_id.class_id
         if seen_in in (class_id, DIRECT_CLASSES):
             mail = f"mail of route {name_route(class_id)}"
         else:

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from gossip.linkstate import LinkState, LinkStatus, NodeRecord, Snapshot
 from router.choice.class_views import ClassViews
 from router.decision import MX, PEER, Hop, HopKind
-from router.health.silent_domains import name_domains
-from router.health.witnesses import is_witness
+from router.health.live_peers import is_live_peer
+from router.health.silent_domains import build_domain_key
 from router.links.adjacency import Adjacency
 from router.links.fault_list import SET_ASIDE_WORDS, FaultList
 from router.links.fault_words import describe_drain, describe_hang, describe_pace
@@ -132,7 +132,7 @@ class Causes:
 
     def _describe_own(self, link: MeasuredLink, question: Question, now: float) -> str:
         for fault in self.faults.list_faults(link, now, question.class_id):
-            is_of_others = fault.proof.name and fault.proof.name != name_domains(",".join(question.domains))
+            is_of_others = fault.fault_id.name and fault.fault_id.name != build_domain_key(",".join(question.domains))
             if fault.words and not is_of_others:
                 return fault.words
         return describe_pace(link, now) if question.reason.awaits_turn else ""
@@ -146,7 +146,7 @@ class Causes:
     def _describe_at(self, node: NodeRecord, link: LinkState, question: Question) -> str:
         """Return why a smart host takes no mail through one other node, or an empty string."""
         name = node.info.name
-        if is_witness(node, self.views.snapshot) and (fault := _read_advertised(link, question)):
+        if is_live_peer(node, self.views.snapshot) and (fault := _read_advertised(link, question)):
             return f"(at node {name}) {fault}"
         if node.info.draining:
             return f"is at node {name}, which is drained"

@@ -13,7 +13,7 @@ from router.choice.tier import Tier
 from router.decision import Hop, HopState
 from router.explain.conditions import Condition
 from router.health.faults import FaultKind
-from router.health.witnesses import is_witness
+from router.health.live_peers import is_live_peer
 from router.planning.topology import Arc
 from router.reading import About
 
@@ -53,7 +53,7 @@ def find_closed(
 
 def _fails_at_all_others(hop: Hop, node_id: str, snapshot: Snapshot) -> bool:
     """Return True if other nodes use a host, and each reports that it is down or hangs."""
-    others = (node for node in snapshot.nodes if node.node_id != node_id and is_witness(node, snapshot))
+    others = (node for node in snapshot.nodes if node.node_id != node_id and is_live_peer(node, snapshot))
     links = [link for node in others for link in node.links if link.hop == hop.id]
     return bool(links) and all(link.status is LinkStatus.DOWN or link.hang is not None for link in links)
 

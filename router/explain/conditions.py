@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from router.decision import HopState
-from router.health.evidence import Evidence, Standing
+from router.health.evidence import Evidence, FaultStatus
 from router.health.faults import STOP_ALL_MAIL, Fault, FaultKind
 from router.health.streaks import Streak
 from router.links.fault_list import FaultList
@@ -61,10 +61,10 @@ def _judge(link: MeasuredLink, faults: list[Fault], evidence: Evidence) -> Condi
         has_caught_mail = fault.kind is FaultKind.UNANSWERED and evidence.stops_mail(fault)
         if fault.kind not in STOP_ALL_MAIL and not has_caught_mail:
             continue
-        standing = evidence.get_standing(fault)
-        if standing.holds:
-            return Condition(fault.state, fault.reason, fault, is_own=standing is Standing.OWN)
-        if standing is Standing.UNTESTED:
+        status = evidence.get_status(fault)
+        if status.is_active:
+            return Condition(fault.state, fault.reason, fault, is_own=status is FaultStatus.LOCAL)
+        if status is FaultStatus.STALE:
             untested = fault
     if late := next((fault for fault in faults if fault.kind is FaultKind.LATE), None):
         return Condition(late.state, late.reason, late)

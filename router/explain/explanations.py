@@ -15,11 +15,11 @@ from functools import partial
 from gossip.linkstate import NodeId
 from router.choice import gate
 from router.choice.backlog import Backlogs
-from router.choice.case import Case, Choice, Selected
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
+from router.choice.context import Choice, RoutingContext, Selected
+from router.choice.demotion import Demotion
 from router.choice.direct import DirectDelivery
-from router.choice.giving_way import GivingWay
 from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
@@ -69,34 +69,36 @@ class Explanations:
     peers: PeerChooser
     direct: DirectDelivery
     overflow: OverflowDetector
-    giving_way: GivingWay
+    demotion: Demotion
 
     # -- one decision --------------------------------------------------------------------------------------------------
 
-    def describe(self, case: Case, choice: Choice, departed: Collection[Hop]) -> Decision:
+    def describe(self, context: RoutingContext, choice: Choice, departed: Collection[Hop]) -> Decision:
         """Explain a routing choice for operators, with the reason why each link was or was not chosen.
 
         Links to `departed` peers are left out while they are down.
         """
-        query = case.query
-        view = case.view
+        query = context.query
+        view = context.view
         selected = choice if isinstance(choice, Selected) else None
-        closed = self.find_closed(query.class_id, case.now)
-        tiers = self._describe_tiers(case, closed, is_overflow=selected is not None and selected.rule is Rule.OVERFLOW)
-        decided = self._gather(case, selected, tiers, closed)
+        closed = self.find_closed(query.class_id, context.now)
+        tiers = self._describe_tiers(
+            context, closed, is_overflow=selected is not None and selected.rule is Rule.OVERFLOW
+        )
+        decided = self._gather(context, selected, tiers, closed)
         relays = {str(node.node_id): node for node in self.views.snapshot.nodes}
-        links = {link.hop: link for link in self._list_links(view, case.now)}
+        links = {link.hop: link for link in self._list_links(view, context.now)}
         candidates = Candidates(decided, self.chooser, self.backlogs, relays).describe(links.values())
         shown = [candidate for candidate in candidates if candidate.usable or candidate.hop not in departed]
         sum_backlogs = self.backlogs.sum_cluster if view.peers else self.backlogs.sum_here
-        total = sum_backlogs(query.class_id, case.now)
+        total = sum_backlogs(query.class_id, context.now)
         return Decision(
             class_id=query.class_id,
             chosen=selected.link.hop if selected is not None else None,
             rule=str(decided.rule or choice),
-            candidates=tuple(self._annotate(candidate, links[candidate.hop], case) for candidate in shown),
+            candidates=tuple(self._annotate(candidate, links[candidate.hop], context) for candidate in shown),
             view=self.views.snapshot.root,
-            now=case.now,
+            now=context.now,
             pin=decided.pin,
             cluster_backlog=total.backlog,
             cluster_mps=total.exit_mps,
@@ -113,26 +115,26 @@ class Explanations:
         return find_closed(self.node_id, conditions, view.hanging, self.views.snapshot)
 
     def _gather(
-        self, case: Case, selected: Selected | None, tiers: Sequence[TierRow], closed: ClosedExits
+        self, context: RoutingContext, selected: Selected | None, tiers: Sequence[TierRow], closed: ClosedExits
     ) -> DecidedCase:
         """Collect what is needed to explain a routing choice, such as the tiers in use and each peer's exits."""
-        in_use = [tier for tier, row in zip(case.view.tiers, tiers, strict=True) if row.state in IN_USE]
+        in_use = [tier for tier, row in zip(context.view.tiers, tiers, strict=True) if row.state in IN_USE]
         paths: dict[Hop, set[Hop]] = {}
         for tier in reversed(in_use):  # a peer's path to a cheaper tier replaces that to a more expensive one
-            allowed, _ = self.peers.select_ways(case, tier)
-            paths.update({way.link.hop: set() for way in allowed})
-            for way in allowed:
-                paths[way.link.hop].add(way.exit)
+            allowed, _ = self.peers.select_paths(context, tier)
+            paths.update({path.link.hop: set() for path in allowed})
+            for path in allowed:
+                paths[path.link.hop].add(path.exit)
         rule = selected.rule if selected is not None else None
-        is_pinned = case.view.is_pinned(case.now)
+        is_pinned = context.view.is_pinned(context.now)
         if selected is not None and selected.link.hop in closed.here and not is_pinned:
             rule = Rule.TRIAL
         return DecidedCase(
-            case=case,
-            fallback_case=self.direct.open_fallback_case(case) if case.view.fallbacks else case,
+            context=context,
+            fallback_context=self.direct.build_fallback_context(context) if context.view.fallbacks else context,
             chosen=selected.link if selected is not None else None,
             rule=rule,
-            pin=case.view.pin if is_pinned else None,
+            pin=context.view.pin if is_pinned else None,
             tiers_in_use=in_use,
             closed=closed.here,
             paths=paths,
@@ -140,20 +142,24 @@ class Explanations:
             hops_max=self.peers.hops_max,
         )
 
-    def _describe_tiers(self, case: Case, closed: ClosedExits, *, is_overflow: bool) -> tuple[TierRow, ...]:
+    def _describe_tiers(
+        self, context: RoutingContext, closed: ClosedExits, *, is_overflow: bool
+    ) -> tuple[TierRow, ...]:
         """Return a row for each tier (exits of equal cost): whether it is first, takes overflow, is spare or is out.
 
         Overflow comes and goes from moment to moment, so it stays shown for `STALE_S` after the backlog was last late.
         """
-        view = case.view
-        backlog = self.overflow.find_waiting(case.query.class_id, case.now)
-        was_late = backlog is not None and case.now - backlog.late_at < STALE_S
-        cost_max = self.overflow.compute_cost_max(case.query, view, case.now) if was_late or is_overflow else 0
+        view = context.view
+        backlog = self.overflow.find_waiting(context.query.class_id, context.now)
+        was_late = backlog is not None and context.now - backlog.late_at < STALE_S
+        cost_max = self.overflow.compute_cost_max(context.query, view, context.now) if was_late or is_overflow else 0
         working = [tier for tier in view.list_working_tiers() if not closed.closes(tier)]
-        yielding = [tier for tier in working if all(case.is_barred(hop, *gate.OUTRANKING) for hop in tier.hops)]
+        yielding = [
+            tier for tier in working if all(context.is_excluded(hop, *gate.DEMOTION_REASONS) for hop in tier.hops)
+        ]
         states = _judge_tiers([tier for tier in working if tier not in yielding], cost_max, was_late=was_late)
         states |= dict.fromkeys(yielding, TierState.OVERFLOW if was_late else TierState.STANDBY)
-        wait_s = backlog.estimate_wait_s(view.destination.overflow_after_s, case.now) if backlog is not None else 0.0
+        wait_s = backlog.estimate_wait_s(view.destination.overflow_after_s, context.now) if backlog is not None else 0.0
         return tuple(
             TierRow(tier.cost, tuple(sorted(tier.hops)), states.get(tier, TierState.OUT), wait_s) for tier in view.tiers
         )
@@ -169,14 +175,14 @@ class Explanations:
         exits = (self.adjacency.get(Hop.parse(hop_id)) for hop_id in hop_ids)
         return dict.fromkeys([*others, *filter(None, exits)])
 
-    def _annotate(self, candidate: Candidate, link: MeasuredLink, case: Case) -> Candidate:
+    def _annotate(self, candidate: Candidate, link: MeasuredLink, context: RoutingContext) -> Candidate:
         """Add to a routing table entry the hop's health, its limits, and its group of MX hosts (site)."""
-        class_id = case.query.class_id
-        candidate = add_condition(candidate, self.conditions.judge(link, case.now, class_id), class_id, case.now)
-        candidate = replace(candidate, arrival_s=self.conditions.faults.arrivals.get_arrival_s(link.hop))
+        class_id = context.query.class_id
+        candidate = add_condition(candidate, self.conditions.judge(link, context.now, class_id), class_id, context.now)
+        candidate = replace(candidate, arrival_s=self.conditions.faults.deliverability.get_arrival_s(link.hop))
         if limits := self.limits.describe(candidate.hop):
             candidate = replace(candidate, reason=f"{candidate.reason}; {limits}")
-        return add_site(candidate, self.sites, case.now)
+        return add_site(candidate, self.sites, context.now)
 
     def _awaits_turn(self, decided: DecidedCase, choice: Choice, candidates: Iterable[Candidate]) -> bool:
         """Return True if the message, or other mail of its class, waits only for its turn at hops that work.
@@ -188,16 +194,16 @@ class Explanations:
         if isinstance(choice, NoHop):
             return choice.reason.awaits_turn
         room_count = sum(candidate.room for candidate in candidates)
-        return 0 < room_count < self.backlogs.count_waiting(decided.case.query.class_id)
+        return 0 < room_count < self.backlogs.count_waiting(decided.context.query.class_id)
 
     def find_pin_fault(self, class_id: str, hop: Hop, now: float) -> str:
         """Return why a class cannot be pinned to a hop, or an empty string if it can."""
         if class_id not in self.views.classes:
             return f"there is no route {class_id!r} here; there are: {', '.join(sorted(self.views.classes)) or 'none'}"
         view = self.views.get(class_id, now)
-        if hop in view.list_barred(gate.POLICY):
-            return f"the route's policy keeps {class_id} from {hop.id}: {view.bars[hop]}"
-        if hop in view.list_barred(gate.SET_ASIDE):
+        if hop in view.list_excluded(gate.POLICY):
+            return f"the route's policy keeps {class_id} from {hop.id}: {view.exclusions[hop]}"
+        if hop in view.list_excluded(gate.SET_ASIDE):
             return f"{hop.id} is set aside by its canaries; `smtpmesh host undrain {hop.name}` brings it back"
         exits = [link.hop.id for link in view.exits]
         if hop.kind is not PEER and hop.id not in exits:
@@ -263,13 +269,13 @@ class Explanations:
             no_transit = self._list_no_transit(class_id) | drained
             priority = self.views.get_class(class_id).priority
             is_urgent = priority is Priority.HIGH
-            list_bars = partial(self.giving_way.freeze().list_bars, is_bulk=priority is Priority.LOW)
+            list_exclusions = partial(self.demotion.freeze().list_exclusions, is_bulk=priority is Priority.LOW)
 
             def describe() -> ClassDemand:
                 arcs = list_arcs()
                 mps = sum(estimate_capacities(arcs, accounts).values()) if load_mps is None else load_mps
                 demand = (offered_mps or {}).get(class_id, _spread(mps, loaded_nodes))
-                return ClassDemand(arcs, demand, no_transit, successors, is_urgent, list_bars)
+                return ClassDemand(arcs, demand, no_transit, successors, is_urgent, list_exclusions)
 
             return describe
 
@@ -286,7 +292,7 @@ class Explanations:
 
     def _freeze_arcs(self, class_id: str, now: float) -> Callable[[], Sequence[Arc]]:
         """Return a function, for any thread, that lists the links which carry the mail of a class now."""
-        list_arcs = self.views.select_links(class_id, now).freeze_arcs()
+        list_arcs = self.views.prepare_builder(class_id, now).freeze_arcs()
         closed = self.find_closed(class_id, now)
         # A peer that gossip has lost may still take mail from this node.
         working = {link.hop.name for link in self.views.get_network(now).links.values() if link.in_service}
@@ -344,7 +350,7 @@ def _judge_tiers(working: Sequence[Tier], cost_max: int, *, was_late: bool) -> d
 def _list_awaited(decided: DecidedCase) -> tuple[Hop, ...]:
     """Return the exits, here and at other nodes, by which a waiting message can leave, sorted by hop id."""
     own = [link for tier in decided.tiers_in_use for link in tier.exits]
-    exits = {link.hop for link in own if link.in_service and link.capacity_mps(decided.case.now)}
+    exits = {link.hop for link in own if link.in_service and link.capacity_mps(decided.context.now)}
     return tuple(sorted(exits.union(*decided.paths.values()), key=lambda hop: hop.id))
 
 

@@ -41,7 +41,7 @@ class ClassDemand:
     no_transit: frozenset[str] = frozenset()
     relays: Collection[str] = ()
     is_urgent: bool = False
-    list_bars: ListBars | None = None
+    list_exclusions: ListBars | None = None
 
 
 class _Phase(NamedTuple):
@@ -126,7 +126,7 @@ def _share_rates(
                 relays=item.relays,
                 capacities_mps=capacity,
                 limits_mps=part,
-                list_bars=item.list_bars,
+                list_exclusions=item.list_exclusions,
             )
             for item, capacity, part in zip(classes, capacities, parts, strict=True)
         ]

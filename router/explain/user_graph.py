@@ -122,18 +122,18 @@ class UserGraphs:
 
     def _add_arrival(self, edge: dict[str, Any], head: str) -> dict[str, Any]:
         """Return the attributes of an edge with what canaries show about the host at its end."""
-        arrivals = self._conditions.faults.arrivals
+        deliverability = self._conditions.faults.deliverability
         hop = Hop.parse(head)
-        arrival_s = arrivals.get_arrival_s(hop)
+        arrival_s = deliverability.get_arrival_s(hop)
         if arrival_s is None:
             return edge
-        is_late = hop in arrivals.late and edge["state"] == HopState.UP
+        is_late = hop in deliverability.late and edge["state"] == HopState.UP
         return {**edge, "arrival_s": arrival_s, "state": HopState.LATE.value if is_late else edge["state"]}
 
     def _list_own_arcs(self, destination: DestinationClass | None, now: float) -> list[Arc]:
         if destination is None:
             return list_measured_arcs(self._node_id, self._adjacency.all(), now)
-        return self._views.select_links(destination.class_id, now).list_own_arcs()
+        return self._views.prepare_builder(destination.class_id, now).list_own_arcs()
 
     def _describe_exit(self, hop: Hop, class_id: str, now: float) -> dict[str, Any]:
         """Return the attributes of an exit. Its state is `unknown` unless this node has a link to it."""

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from router.choice import gate, ways
-from router.choice.case import Case
+from router.choice import exit_paths, gate
+from router.choice.context import RoutingContext
 from router.choice.tier import Tier
 from router.decision import CandidateVerdict, Hop, Pin, Rule
 from router.links.measured_link import MeasuredLink
@@ -26,9 +26,9 @@ class Judgement(NamedTuple):
 class DecidedCase:
     """The case of a message, its outcome, and the circumstances that are needed to explain it."""
 
-    case: Case
-    fallback_case: Case
-    """The case among the fallback hosts of direct delivery; `case` itself if there are none."""
+    context: RoutingContext
+    fallback_context: RoutingContext
+    """The case among the fallback hosts of direct delivery; `context` itself if there are none."""
     chosen: MeasuredLink | None
     rule: Rule | None
     """The rule that has chosen the link, or None if the message waits."""
@@ -53,9 +53,9 @@ def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement
         return Judgement(CandidateVerdict.CHOSEN, _explain_chosen(decided, link))
     return (
         _judge_by_pin(decided, link)
-        or _judge_by_route(decided.case, link)
+        or _judge_by_route(decided.context, link)
         or _judge_transit(decided, link)
-        or _ask_gate(decided.fallback_case if link in decided.case.view.fallbacks else decided.case, link)
+        or _ask_gate(decided.fallback_context if link in decided.context.view.fallbacks else decided.context, link)
         or _judge_by_load(decided, link, allowed)
         or Judgement(CandidateVerdict.OUTRANKED, _explain_outranked(decided, link))
     )
@@ -81,13 +81,13 @@ def _judge_by_pin(decided: DecidedCase, link: MeasuredLink) -> Judgement | None:
     pin = decided.pin
     if pin is None or link.hop == pin.hop:
         return None
-    left_s = pin.until - decided.case.now
+    left_s = pin.until - decided.context.now
     return Judgement(CandidateVerdict.PINNED_ELSEWHERE, f"the route is pinned to {pin.hop.id} for {left_s:.0f} s more")
 
 
-def _judge_by_route(case: Case, link: MeasuredLink) -> Judgement | None:
+def _judge_by_route(context: RoutingContext, link: MeasuredLink) -> Judgement | None:
     """Return a judgement if a link leads to a hop that is not wanted for the message."""
-    destination = case.view.destination
+    destination = context.view.destination
     if link.is_exit and link.hop.id not in (*destination.exits, *destination.fallbacks):
         by_sink = ", but a route sink names it for some mail" if link.is_named else ""
         return Judgement(CandidateVerdict.POLICY, f"the route {destination.served_as} does not use it{by_sink}")
@@ -96,17 +96,17 @@ def _judge_by_route(case: Case, link: MeasuredLink) -> Judgement | None:
 
 def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Judgement | None:
     """Return why a message cannot pass through a peer that its class may use. Otherwise return None."""
-    if link.is_exit or not link.in_service or link.hop in decided.case.view.bars:
+    if link.is_exit or not link.in_service or link.hop in decided.context.view.exclusions:
         return None
     node_id = link.hop.name
-    trace = decided.case.query.trace
+    trace = decided.context.query.trace
     if node_id in trace and link.hop not in decided.paths:
         return Judgement(CandidateVerdict.IN_TRACE, "the message was there already")
     if node_id in decided.no_transit:
         return Judgement(
             CandidateVerdict.NO_TRANSIT, "it takes no mail from other nodes (policy, draining or overloaded)"
         )
-    if node_id not in decided.case.view.compute_ranks():
+    if node_id not in decided.context.view.compute_ranks():
         return Judgement(CandidateVerdict.NO_PATH, "it reaches no host of the route without this node")
     if len(trace) >= decided.hops_max:
         return Judgement(CandidateVerdict.POLICY, f"the message made all {decided.hops_max} transfers that it may")
@@ -116,21 +116,21 @@ def _judge_transit(decided: DecidedCase, link: MeasuredLink) -> Judgement | None
 # -- reasons that hold for this message at this moment -----------------------------------------------------------------
 
 
-def _ask_gate(case: Case, link: MeasuredLink) -> Judgement | None:
+def _ask_gate(context: RoutingContext, link: MeasuredLink) -> Judgement | None:
     """Return, in words for operators, why a message may not use a link now, or None if it may.
 
     If a rate or quota may be the cause, the limiter's more exact explanation is preferred.
     """
-    bar = gate.check(case, link)
-    if bar is None:
+    exclusion = gate.check(context, link)
+    if exclusion is None:
         return None
-    may_be_limited = bar.reason.is_busy or bar.reason in gate.OF_QUOTAS
-    if may_be_limited and link.limiter is not None and (limit := link.limiter.explain(case.now)):
+    may_be_limited = exclusion.reason.is_busy or exclusion.reason in gate.QUOTA_REASONS
+    if may_be_limited and link.limiter is not None and (limit := link.limiter.explain(context.now)):
         return Judgement(CandidateVerdict.NO_SLOT, limit)
-    words = str(bar)
-    if bar.until is not None:
-        words += f", next trial in {max(0.0, bar.until - case.now):.1f} s"
-    return Judgement(bar.reason.verdict, words)
+    words = str(exclusion)
+    if exclusion.until is not None:
+        words += f", next trial in {max(0.0, exclusion.until - context.now):.1f} s"
+    return Judgement(exclusion.reason.verdict, words)
 
 
 def _judge_by_load(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement | None:
@@ -152,14 +152,14 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Jud
     further messages that flow control lets this node send to the peer.
     """
     if link.hop not in decided.paths:
-        paths = [path for path in ways.list_ways(decided.case) if path.link is link]
-        # A path is futile if its exit would not take the message from any node. Its `bars` say why.
-        if paths and all(path.is_futile for path in paths):
-            first_obstacle = paths[0].bars[0]
+        paths = [path for path in exit_paths.list_paths(decided.context) if path.link is link]
+        # A path is futile if its exit would not take the message from any node. Its `exclusions` say why.
+        if paths and all(path.is_excluded_everywhere for path in paths):
+            first_obstacle = paths[0].exclusions[0]
             return Judgement(first_obstacle.reason.verdict, f"it leads to {paths[0].exit.id}, but {first_obstacle}")
         if paths and all(path.exit in decided.closed for path in paths):
             return Judgement(CandidateVerdict.NO_GAIN, f"it leads to {paths[0].exit.id}, which takes no mail now")
-        if any(leads_to(link, tier) for tier in decided.case.view.tiers if tier not in decided.tiers_in_use):
+        if any(leads_to(link, tier) for tier in decided.context.view.tiers if tier not in decided.tiers_in_use):
             return Judgement(CandidateVerdict.NO_GAIN, "it leads to a more expensive tier, which is not needed now")
         return Judgement(CandidateVerdict.NO_GAIN, "it brings the mail no nearer to a host of the route")
     if allowed <= 0:
@@ -173,11 +173,11 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Jud
 def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
     """Return why a link that could have taken the message has lost against the chosen one."""
     chosen = decided.chosen
-    if decided.case.query.in_doubt_at is not None:
+    if decided.context.query.in_doubt_hop is not None:
         return "another hop may have the message already"
-    if decided.case.view.named:
+    if decided.context.view.named:
         return "another named hop comes first"
-    if link in decided.case.view.fallbacks:
+    if link in decided.context.view.fallbacks:
         return "it takes mail only if the MX hosts refuse this node's address or cannot be reached"
     if decided.rule is Rule.PROMISED:
         return "another host has had less than its promised share"
@@ -192,7 +192,7 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
 
 def _explain_by_scores(decided: DecidedCase, link: MeasuredLink) -> str:
     """Name the lower score of an exit that is trusted much less than the chosen hop, or return an empty string."""
-    now = decided.case.now
+    now = decided.context.now
     if decided.chosen is None or link.compute_trust(now) >= POOR_TRUST * decided.chosen.compute_trust(now):
         return ""
     availability = link.estimate_availability(now)

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from router.choice.bars import Bar
+from router.choice.exclusions import Exclusion
 from router.decision import PEER, Hop
 from router.planning.flow import compute_joint_bound
 from router.planning.topology import Arc
@@ -34,7 +34,7 @@ ROUNDS_MAX = 50
 NEGLIGIBLE_MPS = 0.001
 """A smaller flow counts as none, so that the rounds end."""
 
-ListBars = Callable[[Mapping[Hop, int], Collection[Hop]], Iterable[tuple[Hop, Bar]]]
+ListBars = Callable[[Mapping[Hop, int], Collection[Hop]], Iterable[tuple[Hop, Exclusion]]]
 """Takes the exits' costs and the working exits, and lists those that give way because they are late or listed."""
 
 
@@ -103,7 +103,7 @@ def forecast(
     relays: Collection[str] = (),
     capacities_mps: Mapping[Hop, float] | None = None,
     limits_mps: Mapping[Hop, float] | None = None,
-    list_bars: ListBars | None = None,
+    list_exclusions: ListBars | None = None,
 ) -> Forecast:
     """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id.
 
@@ -117,7 +117,7 @@ def forecast(
     seen = _list_unmeasured(arcs, hypothesis)
     room = _lift_guesses(capacities, seen, limits, sum(demand.values()))
     fluid = _Fluid(remaining, demand, room, no_transit)
-    _serve(fluid, [arc for arc in remaining if arc.hop.kind is not PEER], demand, capacities, list_bars)
+    _serve(fluid, [arc for arc in remaining if arc.hop.kind is not PEER], demand, capacities, list_exclusions)
     transfers = [(sender, receiver, mps) for (sender, receiver), mps in fluid.moved.items() if mps >= NEGLIGIBLE_MPS]
     return Forecast(
         offered_mps=sum(demand_mps.values()),
@@ -176,7 +176,7 @@ def _serve(
     exits: Sequence[Arc],
     demand: Mapping[str, float],
     capacities: Mapping[Hop, float],
-    list_bars: ListBars | None,
+    list_exclusions: ListBars | None,
 ) -> None:
     """Simulate how the mail is divided among the exits, and leave the result in the flow model `fluid`.
 
@@ -185,7 +185,7 @@ def _serve(
     """
     costs = {arc.hop: arc.terms.cost for arc in exits}
     working = [hop for hop in costs if capacities[hop]]
-    barred = dict(list_bars(costs, working)) if list_bars is not None else {}
+    barred = dict(list_exclusions(costs, working)) if list_exclusions is not None else {}
     preferred = [arc for arc in exits if arc.hop not in barred]
     shares = {arc.hop: arc.terms.share for arc in preferred if arc.terms.share}
     for hop, share in shares.items():

@@ -13,11 +13,12 @@ They are separate because their tests differ in price and in what they prove:
     blocks             mail is accepted, and bounces later          a message       the lack of such reports
     reliability        a host doubles or hangs a part of its mail   some mail       less harm
 
-`suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `crowd` pace. It keeps the `crowds` that
-nodes share, and the `hearsay` of transfers. `witnesses` says which other nodes' reports count. No detector knows a
-link: `router.links` feeds them. `arrivals` only keeps what canaries and providers' reports have shown.
+`suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `burst` pace. It keeps the `bursts` that nodes
+share, and the `peer_refusals` of transfers. `live_peers` says which other nodes' reports count. No detector knows a
+link: `router.links` feeds them. `deliverability` only keeps what canaries and providers' reports have shown.
 
-A detector has two readers. `router.choice.detectors` turns its state into a `Bar`, which keeps one message from the
-hop. `router.links.fault_list` turns it into one of the `faults`, which `evidence` weighs and operators are shown. So a
-new detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a `FaultKind`.
+A detector has two readers. `router.choice.detectors` turns its state into a `Exclusion`, which keeps one message from
+the hop. `router.links.fault_list` turns it into one of the `faults`, which `evidence` weighs and operators are shown.
+So a new detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a
+`FaultKind`.
 """

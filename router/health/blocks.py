@@ -14,9 +14,9 @@ from router.decision import Hop
 
 DIVERTED_COUNT = 40
 """How many messages of the domain take other exits between two tests. With a higher value, the exit returns later."""
-TRIAL_PAUSE_S = 10.0
+TEST_PAUSE_S = 10.0
 """The shortest time between two tests by one node."""
-PATIENCE_S = 300.0
+LAST_RESORT_DELAY_S = 300.0
 """Mail waits for failing exits until this long after the last attempt at one, and then takes the blocked exit."""
 
 
@@ -29,7 +29,7 @@ class Block:
 
 
 @dataclass(slots=True)
-class _Trickle:
+class _TestSchedule:
     """The mail of a blocked domain since the last test."""
 
     tested_at: float
@@ -41,7 +41,7 @@ class Blocks:
     """The blocks that one node knows. They apply to all routes."""
 
     def __init__(self) -> None:
-        self.by_domain: dict[str, dict[Hop, _Trickle]] = {}
+        self.by_domain: dict[str, dict[Hop, _TestSchedule]] = {}
         """The blocked exits of each domain, to be read only."""
 
     def replace(self, blocks: Iterable[Block], now: float) -> None:
@@ -49,10 +49,10 @@ class Blocks:
         before = self.by_domain
         self.by_domain = {}
         for block in blocks:
-            trickle = before.get(block.domain, {}).get(block.hop) or _Trickle(now)
-            self.by_domain.setdefault(block.domain, {})[block.hop] = trickle
+            schedule = before.get(block.domain, {}).get(block.hop) or _TestSchedule(now)
+            self.by_domain.setdefault(block.domain, {})[block.hop] = schedule
 
-    def list_closed(self, domains: Collection[str], now: float) -> set[Hop]:
+    def list_blocked(self, domains: Collection[str], now: float) -> set[Hop]:
         """Return the exits that are blocked at one of these domains, and are not due to be tested.
 
         A test message is lost if the block still holds, so it is due only after a pause and after enough mail has taken
@@ -61,17 +61,17 @@ class Blocks:
         return {
             hop
             for domain in domains
-            for hop, trickle in self.by_domain.get(domain, {}).items()
-            if trickle.diverted_count < DIVERTED_COUNT or now < trickle.tested_at + TRIAL_PAUSE_S
+            for hop, schedule in self.by_domain.get(domain, {}).items()
+            if schedule.diverted_count < DIVERTED_COUNT or now < schedule.tested_at + TEST_PAUSE_S
         }
 
-    def list_lately_avoided(self, domains: Collection[str], now: float) -> set[Hop]:
-        """Return the exits that one of these domains blocks, and from which mail was diverted within `PATIENCE_S`."""
+    def list_recently_bypassed(self, domains: Collection[str], now: float) -> set[Hop]:
+        """Return the exits that these domains block, and that mail has bypassed within `LAST_RESORT_DELAY_S`."""
         return {
             hop
             for domain in domains
-            for hop, trickle in self.by_domain.get(domain, {}).items()
-            if now < trickle.diverted_at + PATIENCE_S
+            for hop, schedule in self.by_domain.get(domain, {}).items()
+            if now < schedule.diverted_at + LAST_RESORT_DELAY_S
         }
 
     def note_begin(self, hop: Hop, domains: Collection[str], now: float) -> None:
@@ -81,11 +81,11 @@ class Blocks:
         tested again only after enough mail has been diverted from it.
         """
         for domain in domains:
-            trickles = self.by_domain.get(domain, {})
-            for blocked, trickle in trickles.items():
+            schedules = self.by_domain.get(domain, {})
+            for blocked, schedule in schedules.items():
                 if blocked == hop:
-                    trickle.tested_at = now
-                    trickle.diverted_count = 0
+                    schedule.tested_at = now
+                    schedule.diverted_count = 0
                 else:
-                    trickle.diverted_count += 1
-                    trickle.diverted_at = now
+                    schedule.diverted_count += 1
+                    schedule.diverted_at = now

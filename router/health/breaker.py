@@ -29,9 +29,9 @@ from router.settings import RouterSettings
 FAILED = frozenset({HopState.DOWN, HopState.REFUSING})
 """The states of a link that is out of use until its pause is over."""
 IN_SERVICE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT, HopState.HALF_OPEN})
-RESTING = frozenset({HopState.DRAINING, STANDBY})
+DISABLED = frozenset({HopState.DRAINING, STANDBY})
 """The states of a link that is out of use by a decision, which neither attempts nor time can change."""
-ON_TRIAL = frozenset({HopState.HALF_OPEN, HopState.SUSPECT})
+UNDER_TEST = frozenset({HopState.HALF_OPEN, HopState.SUSPECT})
 """The states of a link that is being tested."""
 SESSION_REFUSED = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.LOGIN_REFUSED})
 """The outcomes in which a smart host or MX host answered, but refused the SMTP session."""
@@ -41,20 +41,20 @@ CAUSED_BY_MESSAGE = frozenset(
 """The failures that a single message can cause at a healthy hop."""
 
 REFUSED_MIN = 3
-"""A working exit counts as refusing after this many refused sessions in a row, and no success for `WORKING_S`.
+"""A working exit counts as refusing after this many refused sessions in a row, and no success for `RECENT_SUCCESS_S`.
 
 Fewer refusals may only mean that this node has too many connections there.
 """
-WORKING_S = 1.0
+RECENT_SUCCESS_S = 1.0
 """An exit that has accepted mail within this time does not refuse everybody. With a higher value, that shows later."""
 SUSPECT_CHANCE = 1e-3
-"""A link becomes suspect when `usual_loss ** failures` is at most this. With a higher value, that happens sooner.
+"""A link becomes suspect when `usual_failure_rate ** failures` is at most this. With more, that happens sooner.
 
 At the loss of 0.1 that is assumed for a new hop, it takes 3 failures in a row.
 """
 DOWN_CHANCE = 1e-5
 """The same bound for a link to be down. A new hop reaches it after 5 failures in a row."""
-PATIENCE_MAX = 3
+THRESHOLD_FACTOR_MAX = 3
 """However often a link fails, it needs at most this multiple of the configured failures to be suspect or down."""
 FLAP_OUTAGES = 3
 """A link flaps after this many outages, and then gets one transaction at a time.
@@ -80,7 +80,7 @@ class Breaker:
     """Why the link is in this state, for display."""
     failures: int = 0
     """The attempts and probes that have failed in a row."""
-    usual_loss: float = 0.0
+    usual_failure_rate: float = 0.0
     """The share of attempts that normally fail on this link, as measured before the current run of failures."""
     successes: int = 0
     """The attempts and probes that have succeeded since the current trial began."""
@@ -95,7 +95,7 @@ class Breaker:
     fault: str = ""
     """Why the link went out of use. It stays during retries, until one succeeds."""
     succeeded_at: float = -math.inf
-    trial_at: float = -math.inf
+    retried_at: float = -math.inf
     """When the link was last retried after being out of use."""
     pause_min_s: float = 0.0
     """The shortest pause before the link is retried.
@@ -105,7 +105,7 @@ class Breaker:
     """
     outages: int = 0
     """How often the link has gone out of use without staying up for `FLAP_STABLE_S` in between."""
-    stable_at: float = -math.inf
+    flap_window_until: float = -math.inf
     """When the link will have been up for `FLAP_STABLE_S` since its last outage."""
     failed_message: str = ""
     """The id of the mail message that failed last, so that its repeated failures count only once."""
@@ -123,16 +123,16 @@ class Breaker:
         Repeated failures of the same message count once: the message may be the cause. Return the reason if the link's
         state has changed, and otherwise None.
         """
-        if kind is CANCELLED or self.state in RESTING:
+        if kind is CANCELLED or self.state in DISABLED:
             return None
         if kind is ACCEPTED or kind is OutcomeKind.MESSAGE_REFUSED:
             return self._succeed(now)
-        is_from_before_trial = began is not None and began < self.trial_at
-        if self.state in FAILED or is_from_before_trial or self._is_repeat(kind, message):
+        is_from_before_retry = began is not None and began < self.retried_at
+        if self.state in FAILED or is_from_before_retry or self._is_repeat(kind, message):
             return None
         self.failed_message = message
         if kind in SESSION_REFUSED and self.hop_kind is not HopKind.PEER:  # only exits refuse sessions on purpose
-            return self._refuse(kind, reason or kind.value, now)
+            return self._record_refusal(kind, reason or kind.value, now)
         return self._fail(kind, reason or kind.value, now)
 
     def postpone(self, until: float) -> None:
@@ -146,13 +146,13 @@ class Breaker:
         self.failures = max(self.failures, self.settings.suspect_after)
         return self._enter(HopState.SUSPECT, reason)
 
-    def lose(self, reason: str, now: float) -> str | None:
+    def force_down(self, reason: str, now: float) -> str | None:
         """Mark the link as down at once, because the gossip session with the peer was lost."""
         return None if self.state in (*FAILED, HopState.DRAINING) else self._go_down(reason, now)
 
-    def regain(self, reason: str, now: float) -> str | None:
+    def retry_now(self, reason: str, now: float) -> str | None:
         """Retry a link that is down without waiting for the end of its pause, because the hop may be up again."""
-        return self._begin_trial(reason, now) if self.state in FAILED else None
+        return self._enter_half_open(reason, now) if self.state in FAILED else None
 
     def drain(self, reason: str, now: float) -> str | None:
         """Take the link out of use on the operator's order. Transactions in flight continue."""
@@ -162,7 +162,7 @@ class Breaker:
 
     def undrain(self, reason: str, now: float) -> str | None:
         """End the operator's drain, and put the link in the half-open state, in which it is tested before full use."""
-        return self._begin_trial(reason, now) if self.state is HopState.DRAINING else None
+        return self._enter_half_open(reason, now) if self.state is HopState.DRAINING else None
 
     def stand_by(self, reason: str, *, is_fault: bool) -> str:
         """Leave the hop to other members. `is_fault` says that one of them has found it down."""
@@ -175,17 +175,17 @@ class Breaker:
             return None
         self.failures = 0
         self.fault = ""
-        self.trial_at = now
+        self.retried_at = now
         return self._enter(HopState.UNKNOWN, reason)
 
-    def trust(self, reason: str, now: float) -> str | None:
+    def assume_up(self, reason: str, now: float) -> str | None:
         """Mark a link that has not been tried as up, because the hop works for another worker of this machine."""
         return self._enter(UP, reason) if self.state is HopState.UNKNOWN else None
 
     def on_timer(self, now: float) -> str | None:
         """Begin to test a link that is out of use (the half-open state), if its pause before a retry is over."""
         if self.state in FAILED and self.pause.is_over(now):
-            return self._begin_trial(f"{self.state} for {now - self.failed_since:.1f} s, trying again", now)
+            return self._enter_half_open(f"{self.state} for {now - self.failed_since:.1f} s, trying again", now)
         return None
 
     def slots(self, window: int, now: float) -> int:
@@ -196,7 +196,7 @@ class Breaker:
         """
         match self.state:
             case HopState.UP | HopState.UNKNOWN:
-                is_flapping = now < self.stable_at and self.outages >= FLAP_OUTAGES
+                is_flapping = now < self.flap_window_until and self.outages >= FLAP_OUTAGES
                 return 1 if is_flapping else window
             case HopState.SUSPECT | HopState.HALF_OPEN:
                 return 1
@@ -208,7 +208,7 @@ class Breaker:
         return self.slots(2, now) == 1
 
     @property
-    def on_first_trial(self) -> bool:
+    def awaits_first_success(self) -> bool:
         """Whether the link is being retried and nothing has succeeded yet, so that a probe should precede mail."""
         return self.state is HopState.HALF_OPEN and not self.successes
 
@@ -233,19 +233,19 @@ class Breaker:
             case HopState.SUSPECT:
                 return self._enter(HopState.UP, "it answers again")
             case HopState.DOWN | HopState.REFUSING:
-                return self._begin_trial("an attempt from before it went down succeeded", now)
+                return self._enter_half_open("an attempt from before it went down succeeded", now)
             case HopState.HALF_OPEN:
-                return self._advance_trial(now)
+                return self._count_half_open_success(now)
             case _:
                 return None
 
-    def _advance_trial(self, now: float) -> str | None:
+    def _count_half_open_success(self, now: float) -> str | None:
         """Count a success of a link on trial. After `trial_successes` of them, the link is up."""
         self.successes += 1
         if self.successes < self.settings.trial_successes:
             return None
         self.pause = Pause()
-        self.stable_at = now + FLAP_STABLE_S
+        self.flap_window_until = now + FLAP_STABLE_S
         return self._enter(HopState.UP, f"{self.successes} successes on trial")
 
     def _fail(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
@@ -259,7 +259,7 @@ class Breaker:
             return self._enter(HopState.SUSPECT, f"{self.failures} failures in a row, the last: {reason}")
         return None
 
-    def _refuse(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
+    def _record_refusal(self, kind: OutcomeKind, reason: str, now: float) -> str | None:
         """Record that the hop refused a session, and take the link out of use if it keeps refusing.
 
         While other sessions succeed, a refusal only means too many connections, and the link stays in use.
@@ -269,7 +269,7 @@ class Breaker:
         state = HopState.REFUSING
         if kind is OutcomeKind.LOGIN_REFUSED:
             return self._take_out(state, reason, now, settings.login_first_s, settings.login_max_s)
-        may_still_work = self.failures < REFUSED_MIN or now - self.succeeded_at < WORKING_S
+        may_still_work = self.failures < REFUSED_MIN or now - self.succeeded_at < RECENT_SUCCESS_S
         if self.state in (HopState.UP, HopState.SUSPECT) and may_still_work:
             return None
         if self.hop_kind is HopKind.MX:
@@ -279,7 +279,9 @@ class Breaker:
     def _is_unlikely(self, least: int, chance: float) -> bool:
         """Return True if at least `least` attempts have failed in a row, and the usual loss does not explain that."""
         failures = self.failures
-        return failures >= least and (self.usual_loss**failures <= chance or failures >= PATIENCE_MAX * least)
+        return failures >= least and (
+            self.usual_failure_rate**failures <= chance or failures >= THRESHOLD_FACTOR_MAX * least
+        )
 
     def _go_down(self, reason: str, now: float) -> str:
         settings = self.settings
@@ -292,11 +294,11 @@ class Breaker:
         The pause counts from the start of the previous retry, because that may itself have taken long. The pause
         doubles with each failure, from `first_s` up to `longest_s`.
         """
-        since = self.trial_at if self.on_first_trial else now
+        since = self.retried_at if self.awaits_first_success else now
         self.failed_at = since
         if self.state is not HopState.HALF_OPEN:
             self.failed_since = now
-            self.outages = self.outages + 1 if now < self.stable_at else 1
+            self.outages = self.outages + 1 if now < self.flap_window_until else 1
         # The minimum is raised while many links are down, but hardly applies to a link that has just worked.
         shortest_s = min(self.pause_min_s, now - self.succeeded_at)
         self.pause.double(since, max(first_s, shortest_s), max(longest_s, shortest_s))
@@ -305,10 +307,10 @@ class Breaker:
         self.fault = reason
         return self._enter(state, reason)
 
-    def _begin_trial(self, reason: str, now: float) -> str:
+    def _enter_half_open(self, reason: str, now: float) -> str:
         self.failures = 0
         self.successes = 0
-        self.trial_at = now
+        self.retried_at = now
         return self._enter(HopState.HALF_OPEN, reason)
 
     def _enter(self, state: HopState, reason: str) -> str:

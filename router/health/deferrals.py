@@ -26,7 +26,7 @@ def is_deferral(outcome: AttemptOutcome) -> bool:
     return outcome.kind is OutcomeKind.MESSAGE_REFUSED and outcome.reading is not None and not outcome.reading.permanent
 
 
-def is_own_deferral(reading: Reading | None) -> bool:
+def is_host_deferral(reading: Reading | None) -> bool:
     """Return True for a 4yz reply that shows a fault of the host, unlike greylisting, a limit or a full mailbox."""
     if reading is None or reading.permanent or reading.is_greylisting:
         return False
@@ -44,23 +44,23 @@ class Deferrals:
     at: float = 0.0
     messages: set[str] = field(default_factory=set)
     """The first messages that the exit has deferred for a fault of its own."""
-    are_of_all_mail: bool = False
+    defers_all_mail: bool = False
     """Whether the exit has deferred enough messages for a fault of its own that it seems to take none."""
     only_domain: str = ""
     """The domain of those messages, if all were deferred at RCPT for the same one, whose server may be the cause."""
 
-    def add(self, outcome: AttemptOutcome, now: float, *, others_pass: bool) -> None:
+    def add(self, outcome: AttemptOutcome, now: float, *, accepted_other_mail: bool) -> None:
         """Record a deferral, and conclude that the exit defers all mail once enough different messages show that.
 
         If the reply does not blame the host, only a repeated deferral allows that conclusion, because the first may be
-        greylisting. `others_pass` means that the exit has accepted mail since this message first failed, so that this
-        deferral proves nothing.
+        greylisting. `accepted_other_mail` means that the exit has accepted mail since this message first failed, so
+        that this deferral proves nothing.
         """
         self.reply = outcome.reason
         self.at = now
         reading = outcome.reading
-        may_be_own_fault = outcome.kind is OutcomeKind.IN_DOUBT or is_own_deferral(reading)
-        if others_pass or not may_be_own_fault:
+        may_be_host_fault = outcome.kind is OutcomeKind.IN_DOUBT or is_host_deferral(reading)
+        if accepted_other_mail or not may_be_host_fault:
             return
         is_explained = reading is not None and reading.about is About.HOST
         is_sure = is_explained or outcome.message in self.messages
@@ -68,7 +68,7 @@ class Deferrals:
         self.only_domain = domain if domain == self.only_domain or not self.messages else ""
         if len(self.messages) < STREAK_MAX:
             self.messages.add(outcome.message)
-        self.are_of_all_mail |= is_sure and len(self.messages) >= STREAK_MIN
+        self.defers_all_mail |= is_sure and len(self.messages) >= STREAK_MIN
 
     def is_outage(self, now: float) -> bool:
         """Return True if the exit has deferred all mail for so long that its recovery should wake that mail."""

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from router.decision import Hop
-from router.health.streaks import name_sender
+from router.health.streaks import build_sender_key
 from router.pause import Pause
 from router.reading import About, Reading
 
@@ -49,7 +49,7 @@ class DeferredSender:
             del self.is_deferred[next(iter(self.is_deferred))]
 
 
-def blames_senders_mail(reading: Reading | None) -> bool:
+def blames_sender_or_content(reading: Reading | None) -> bool:
     """Return True for a 4yz reply about the sender or the content of a message."""
     if reading is None or reading.permanent or reading.of_stranger:
         return False
@@ -68,7 +68,7 @@ class DeferredSenders:
         return bool(self._senders)
 
     def find_paced(self, hop: Hop, sender: str) -> DeferredSender | None:
-        found = self._senders.get((hop.id, name_sender(sender)))
+        found = self._senders.get((hop.id, build_sender_key(sender)))
         return found if found is not None and found.is_paced else None
 
     def list_paced(self) -> Iterator[tuple[Hop, DeferredSender]]:
@@ -80,7 +80,7 @@ class DeferredSenders:
 
     def note_deferred(self, hop: Hop, sender: str, message: str, reply: str, now: float, *, is_repeat: bool) -> None:
         """Count a deferral. A repeat counts only while none of the sender's latest mail has been accepted."""
-        record = self._senders.setdefault((hop.id, name_sender(sender)), DeferredSender(sender))
+        record = self._senders.setdefault((hop.id, build_sender_key(sender)), DeferredSender(sender))
         record.reply = reply
         record.deferred_at = now
         if not is_repeat or all(record.is_deferred.values()):
@@ -92,7 +92,7 @@ class DeferredSenders:
 
     def note_accepted(self, hop: Hop, sender: str, message: str) -> None:
         """Count an accepted message, after which the sender's next one may go at once."""
-        if (record := self._senders.get((hop.id, name_sender(sender)))) is not None:
+        if (record := self._senders.get((hop.id, build_sender_key(sender)))) is not None:
             record.add(message, is_deferred=False)
             record.pause = Pause()
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from router.decision import HopState
-from router.health.faults import Fault, Proof
+from router.health.faults import Fault, FaultId
 
 FRESH_S = 300.0
 """A failure that only mail can repeat counts for this long. With less, the finding comes and goes under light mail."""
@@ -32,21 +32,21 @@ SKEW_S = 0.5
 """Another node's success must be this much later than a failure to end it, because the clocks differ a little."""
 
 
-class Standing(enum.Enum):
+class FaultStatus(enum.Enum):
     """What a failure still says about a host."""
 
     CURRENT = enum.auto()
-    OWN = enum.auto()
-    OVER = enum.auto()
-    UNTESTED = enum.auto()
+    LOCAL = enum.auto()
+    RESOLVED = enum.auto()
+    STALE = enum.auto()
 
     @property
-    def holds(self) -> bool:
+    def is_active(self) -> bool:
         """Whether this node's next message is expected to fail."""
-        return self in (Standing.CURRENT, Standing.OWN)
+        return self in (FaultStatus.CURRENT, FaultStatus.LOCAL)
 
 
-class Word(NamedTuple):
+class PeerReport(NamedTuple):
     """What another node says about one proof."""
 
     failed_at: float
@@ -59,74 +59,74 @@ class Episode:
 
     fault: Fault
     since: float
-    held_since: float
+    outage_since: float
     """Since when this node has seen an outage without interruption."""
-    standing: Standing = Standing.CURRENT
-    is_awaited: bool = False
+    status: FaultStatus = FaultStatus.CURRENT
+    has_waiting_mail: bool = False
     """Whether mail here waits for the end of the fault."""
     first_successes: dict[str, float] = field(default_factory=dict)
     """The first success during the episode of each other node that has not failed since, by node id."""
     worked_at: float = -math.inf
     """The last success of any other node."""
 
-    def renew(self, fault: Fault) -> None:
+    def update(self, fault: Fault) -> None:
         """Update this record of a host's fault with its latest state. A new failure makes a past fault current again.
 
-        `since` is when the failures began, and `held_since` when this node's uninterrupted outage did.
+        `since` is when the failures began, and `outage_since` when this node's uninterrupted outage did.
         """
-        if fault.failed_at > self.fault.failed_at and not self.standing.holds:
+        if fault.failed_at > self.fault.failed_at and not self.status.is_active:
             if fault.failed_at - self.fault.failed_at > FRESH_S:
                 self.since = fault.failed_at
-            self.held_since = fault.failed_at
-            self.standing = Standing.CURRENT
+            self.outage_since = fault.failed_at
+            self.status = FaultStatus.CURRENT
         elif not (self.fault.is_outage and self.fault.is_first_hand):
-            self.held_since = max(self.held_since, min(fault.since, fault.failed_at))
+            self.outage_since = max(self.outage_since, min(fault.since, fault.failed_at))
         self.fault = fault
 
-    def weigh(self, words: Mapping[str, Word], now: float) -> None:
-        """Set `standing`, by comparing this node's failures at a host with what the other nodes have seen there.
+    def update_status(self, reports: Mapping[str, PeerReport], now: float) -> None:
+        """Set `status`, by comparing this node's failures at a host with what the other nodes have seen there.
 
-        The fault may still hold, affect only this node, be over, or have gone untested for too long. `words` has each
+        The fault may still hold, affect only this node, be over, or have gone untested for too long. `reports` has each
         other node's last failure and last success with the same kind of mail, by node id.
 
         If this node probes the host for the fault, only the first two are possible, since a probe will show the end.
         """
-        self.worked_at = max([self.worked_at, *(word.worked_at for word in words.values())])
-        successes = self._follow_successes(words)
+        self.worked_at = max([self.worked_at, *(report.worked_at for report in reports.values())])
+        successes = self._update_successes(reports)
         fault = self.fault
-        if fault.is_probed:
-            is_own = any(at + CONFIRM_S < fault.failed_at for at in self.first_successes.values())
-            self.standing = Standing.OWN if is_own else Standing.CURRENT
+        if fault.is_cleared_by_probe:
+            is_local = any(at + CONFIRM_S < fault.failed_at for at in self.first_successes.values())
+            self.status = FaultStatus.LOCAL if is_local else FaultStatus.CURRENT
             return
-        if self.standing is Standing.OVER:
+        if self.status is FaultStatus.RESOLVED:
             return
         later = [node for node, at in successes.items() if at > fault.failed_at + SKEW_S]
-        is_own = bool(successes) and self._is_own(later)
-        newest_at = max([fault.failed_at, *(word.failed_at for word in words.values())])
-        is_fresh = now - newest_at <= FRESH_S or self.is_awaited
-        if later and not is_own:
-            self.standing = Standing.OVER
-        elif not is_fresh or self._is_stale_hearsay(words, now):
-            self.standing = Standing.UNTESTED
-        elif self.standing.holds:
-            self.standing = Standing.OWN if is_own else Standing.CURRENT
+        is_local = bool(successes) and self._is_local(later)
+        newest_at = max([fault.failed_at, *(report.failed_at for report in reports.values())])
+        is_fresh = now - newest_at <= FRESH_S or self.has_waiting_mail
+        if later and not is_local:
+            self.status = FaultStatus.RESOLVED
+        elif not is_fresh or self._is_stale_peer_report(reports, now):
+            self.status = FaultStatus.STALE
+        elif self.status.is_active:
+            self.status = FaultStatus.LOCAL if is_local else FaultStatus.CURRENT
 
-    def _follow_successes(self, words: Mapping[str, Word]) -> dict[str, float]:
+    def _update_successes(self, reports: Mapping[str, PeerReport]) -> dict[str, float]:
         """Return the time of the last success of each other node for which the host has worked during this fault.
 
-        `words` has each node's last failure and last success. A node that has failed again since does not count. Each
+        `reports` has each node's last failure and last success. A node that has failed again since does not count. Each
         node's earliest such success is kept in `first_successes`.
         """
         before = self.first_successes
         self.first_successes = {}
-        for node, word in words.items():
-            after = max(self.since, word.failed_at)
-            if word.worked_at > after:
+        for node, report in reports.items():
+            after = max(self.since, report.failed_at)
+            if report.worked_at > after:
                 first_at = before.get(node, -math.inf)
-                self.first_successes[node] = first_at if first_at > after else word.worked_at
-        return {node: words[node].worked_at for node in self.first_successes}
+                self.first_successes[node] = first_at if first_at > after else report.worked_at
+        return {node: reports[node].worked_at for node in self.first_successes}
 
-    def _is_own(self, later: Iterable[str]) -> bool:
+    def _is_local(self, later: Iterable[str]) -> bool:
         """Return True if a host fails only for this node, which points to its own link, address or login.
 
         The nodes in `later` have succeeded since the last failure here. If one of them had also succeeded before that
@@ -135,13 +135,13 @@ class Episode:
         if not self.fault.is_first_hand:
             return False
         was_host_up = any(self.first_successes[node] < self.fault.failed_at - SKEW_S for node in later)
-        return was_host_up or self.fault.blames_address or self.standing is Standing.OWN
+        return was_host_up or self.fault.blames_address or self.status is FaultStatus.LOCAL
 
-    def _is_stale_hearsay(self, words: Mapping[str, Word], now: float) -> bool:
-        """Return True if a fault is known only from other nodes' reports (`words`), and their failures are old."""
-        if self.fault.is_first_hand or self.is_awaited:
+    def _is_stale_peer_report(self, reports: Mapping[str, PeerReport], now: float) -> bool:
+        """Return True if a fault is known only from other nodes' reports (`reports`), and their failures are old."""
+        if self.fault.is_first_hand or self.has_waiting_mail:
             return False
-        failures = [word.failed_at for word in words.values() if word.failed_at > -math.inf]
+        failures = [report.failed_at for report in reports.values() if report.failed_at > -math.inf]
         return now - max(failures, default=now) > FRESH_S
 
 
@@ -149,7 +149,7 @@ class Evidence:
     """The episodes of one node's faults."""
 
     def __init__(self) -> None:
-        self.episodes: dict[tuple[Proof, HopState], Episode] = {}
+        self.episodes: dict[tuple[FaultId, HopState], Episode] = {}
 
     def follow(self, faults: Iterable[Fault]) -> None:
         """Keep a history (episode) for each of these faults of smart hosts, and forget the faults that are gone."""
@@ -157,32 +157,32 @@ class Evidence:
         self.episodes = {}
         for fault in faults:
             since = min(fault.since, fault.failed_at)
-            episode = before.get((fault.proof, fault.state)) or Episode(fault, since, since)
-            episode.renew(fault)
-            self.episodes[fault.proof, fault.state] = episode
+            episode = before.get((fault.fault_id, fault.state)) or Episode(fault, since, since)
+            episode.update(fault)
+            self.episodes[fault.fault_id, fault.state] = episode
 
-    def is_over(self, proof: Proof, state: HopState) -> bool:
+    def is_over(self, fault_id: FaultId, state: HopState) -> bool:
         """Return True if another node has succeeded since a fault last showed here, and had not before."""
-        episode = self.episodes.get((proof, state))
-        return episode is not None and episode.standing is Standing.OVER
+        episode = self.episodes.get((fault_id, state))
+        return episode is not None and episode.status is FaultStatus.RESOLVED
 
-    def find_success(self, proof: Proof) -> float:
+    def find_success(self, fault_id: FaultId) -> float:
         """Return when another node last succeeded with mail that a host refuses here, or -inf if that is unknown."""
-        episode = self.episodes.get((proof, HopState.REFUSING))
+        episode = self.episodes.get((fault_id, HopState.REFUSING))
         return episode.worked_at if episode is not None else -math.inf
 
     def stops_mail(self, fault: Fault) -> bool:
         """Return True if a fault is an outage for whose end mail waits, even if no attempt is under way."""
-        episode = self.episodes.get((fault.proof, fault.state))
-        return fault.is_outage and episode is not None and episode.is_awaited
+        episode = self.episodes.get((fault.fault_id, fault.state))
+        return fault.is_outage and episode is not None and episode.has_waiting_mail
 
-    def get_standing(self, fault: Fault) -> Standing:
+    def get_status(self, fault: Fault) -> FaultStatus:
         """Return whether a host's fault is current, only this node's own, over or untested.
 
         It is still in force while mail waits for its end, or if the host has failed again since it was last judged.
         """
-        episode = self.episodes.get((fault.proof, fault.state))
-        if episode is None or not fault.is_disprovable:
-            return Standing.CURRENT
-        must_hold = episode.is_awaited or fault.failed_at > episode.fault.failed_at
-        return Standing.CURRENT if must_hold and not episode.standing.holds else episode.standing
+        episode = self.episodes.get((fault.fault_id, fault.state))
+        if episode is None or not fault.can_peers_clear:
+            return FaultStatus.CURRENT
+        must_hold = episode.has_waiting_mail or fault.failed_at > episode.fault.failed_at
+        return FaultStatus.CURRENT if must_hold and not episode.status.is_active else episode.status

@@ -59,7 +59,7 @@ class Scope(enum.StrEnum):
     DOMAIN = "domain"
 
 
-class Proof(NamedTuple):
+class FaultId(NamedTuple):
     """The success that contradicts a failure, such as an accepted message of one sender in one class."""
 
     hop: Hop
@@ -80,7 +80,7 @@ class Fault:
     """Something that the router holds against a next hop. All times are monotonic seconds."""
 
     kind: FaultKind
-    proof: Proof
+    fault_id: FaultId
     state: HopState
     """The state in which the hop is shown because of it."""
     reason: str
@@ -92,11 +92,11 @@ class Fault:
     """When it began, if that is known."""
     streak: Streak | None = None
     """The refusals that it consists of."""
-    is_disprovable: bool = True
+    can_peers_clear: bool = True
     """Whether its age and the success of other nodes count against it (`router.health.evidence`)."""
     is_outage: bool = True
     """False if it concerns only some senders or domains, or may still be chance."""
     is_first_hand: bool = True
-    is_probed: bool = False
+    is_cleared_by_probe: bool = False
     blames_address: bool = False
     """True if the host has objected to this node's address, about which the success of others says nothing."""

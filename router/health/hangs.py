@@ -28,50 +28,50 @@ from gossip.linkstate import HangReport
 from router.pause import Pause
 from router.reading import Step
 
-ENVELOPE_STEPS = frozenset({Step.MAIL, Step.RCPT, Step.DATA, Step.MAIL_DATA})
+STEPS_BEFORE_DOT = frozenset({Step.MAIL, Step.RCPT, Step.DATA, Step.MAIL_DATA})
 """The steps at which a message can cause a hang without risking a duplicate. With pipelining, MAIL can await RCPT."""
 UNANSWERED_MIN = 2
 """So many different unanswered messages eject a hop. With 1, a single bad message would."""
-FORGIVEN_AFTER = 8
+RESET_AFTER_REPLIES = 8
 """Unanswered messages are forgotten after this many timely replies in a row. With more, rare hangs eject a hop."""
 RELIABILITY_MIN = 0.9
 """A hop that answers later messages while some hang is ejected only below this reliability."""
 PAUSE_FIRST_S = 30.0
 """The time until mail that has another hop tests an ejected one. After its final dot, a test is delayed for minutes."""
 PAUSE_MAX_S = 80.0
-"""The longest pause between tests. With `SPARED_S`, a hop has its mail back within two minutes of its recovery."""
-SPARED_S = 20.0
+"""The longest pause between tests. With `URGENT_TEST_DELAY_S`, a recovered hop is in use within two minutes."""
+URGENT_TEST_DELAY_S = 20.0
 """Urgent mail and that of strangers tests a hop only if no other message has come for this long."""
-GAP_SHARE = 1 / 8
+TEST_GAP_SHARE = 1 / 8
 """Mail that has no other hop tests a mute one whenever the last test is unanswered, but at most once in this share of
 the time since its ejection. With a higher value, a long hang catches less mail, and its end is noticed later."""
-GAP_MAX_S = 24.0
+TEST_GAP_MAX_S = 24.0
 """The bound on that gap, so that mail flows within half a minute of a recovery."""
 LATE_FACTOR = 2.0
 """A hop that has answered late is mute again after a silence of this many times that reply."""
-WITNESS_S = 60.0
+REPORTED_S = 60.0
 """A single unanswered message is reported to the other nodes for this long."""
-WORKING_S = 4.0
+RECENT_SUCCESS_S = 4.0
 """Others' reports do not eject a hop that has answered a message which this node has sent within this time."""
-FORGOTTEN_S = 600.0
+EVIDENCE_TTL_S = 600.0
 """Evidence is dropped at this age, and an ejection ends if no message has come for its test for this long."""
 
 
 class HangState(enum.Enum):
     """How far a hop is believed to hang."""
 
-    SOUND = enum.auto()
-    DOUBTED = enum.auto()
+    HEALTHY = enum.auto()
+    SUSPECT = enum.auto()
     """It is used as before, since the unanswered message may be the cause."""
-    MUTE = enum.auto()
+    UNRESPONSIVE = enum.auto()
     """Mail that has no other hop tests it, one message at a time."""
     SLOW = enum.auto()
     """Mail that has no other hop may use its whole window. A much longer silence makes it count as mute."""
-    RETURNED = enum.auto()
+    PROBATION = enum.auto()
     """It is used again, and one more unanswered message ejects it."""
 
 
-EJECTED = (HangState.MUTE, HangState.SLOW)
+EJECTED = (HangState.UNRESPONSIVE, HangState.SLOW)
 
 
 class HangTimes(NamedTuple):
@@ -81,14 +81,14 @@ class HangTimes(NamedTuple):
     counted_at: float
     ejected_at: float
     returned_at: float
-    answered_began: float
+    answered_attempt_began_at: float
 
 
 @dataclass(slots=True)
-class Hangs:
+class HangDetector:
     """What real mail has shown about whether one hop hangs. All times are monotonic seconds."""
 
-    state: HangState = HangState.SOUND
+    state: HangState = HangState.HEALTHY
     step: str = ""
     """The step at which a message last went unanswered, in words. It is empty while the hop is sound."""
     _unanswered: dict[str, bool] = field(default_factory=dict)
@@ -99,7 +99,7 @@ class Hangs:
     """When a message was last counted as unanswered, or the hop was ejected."""
     _silent_since: float = math.inf
     """When the first message began that is unanswered and not overtaken, even if it is no evidence."""
-    _answered_began: float = -math.inf
+    _answered_attempt_began_at: float = -math.inf
     """When the latest message began that the hop has answered in time, or when another node saw its hang end."""
     _timely_count: int = 0
     """The timely replies since a message last went unanswered."""
@@ -108,7 +108,7 @@ class Hangs:
     _ejected_at: float = -math.inf
     _returned_at: float = -math.inf
     """When the last ejection ended."""
-    _changed_at: float = -math.inf
+    _latency_changed_at: float = -math.inf
     """When the hop's latency last changed suddenly. Earlier messages cannot be judged by its new one."""
     _pause: Pause = field(default_factory=Pause)
     """The wait until a message that has another hop tests the ejected one."""
@@ -138,11 +138,11 @@ class Hangs:
         """For how long the hop may be silent, given that its last reply was late; otherwise 0."""
         return LATE_FACTOR * self._late_s
 
-    def is_mute(self, now: float) -> bool:
+    def is_unresponsive(self, now: float) -> bool:
         """Return True if the hop is ejected, and no late reply suggests that it is only slow."""
         if self.state is HangState.SLOW:
             return now - self._silent_since > self.patience_s
-        return self.state is HangState.MUTE
+        return self.state is HangState.UNRESPONSIVE
 
     def get_test_at(self, *, is_last_exit: bool = False) -> float:
         """Return when a message may test the ejected hop. One that has no other hop may do so sooner."""
@@ -151,7 +151,7 @@ class Hangs:
     @property
     def times(self) -> HangTimes:
         return HangTimes(
-            self._silent_since, self._counted_at, self._ejected_at, self._returned_at, self._answered_began
+            self._silent_since, self._counted_at, self._ejected_at, self._returned_at, self._answered_attempt_began_at
         )
 
     # -- this node's mail ----------------------------------------------------------------------------------------------
@@ -162,25 +162,25 @@ class Hangs:
         If the hop is already out of use for hanging (ejected), this also sets the time of its next test.
         """
         self.step = step
-        if self.state is HangState.SOUND:
-            self.state = HangState.DOUBTED
+        if self.state is HangState.HEALTHY:
+            self.state = HangState.SUSPECT
         # The hop is not silent if it has answered a later message in time.
-        if began >= self._answered_began:
+        if began >= self._answered_attempt_began_at:
             self._silent_since = min(self._silent_since, began)
         if self.is_ejected:
-            self._test_at = max(now, began + min(GAP_MAX_S, GAP_SHARE * (now - self._ejected_at)))
+            self._test_at = max(now, began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - self._ejected_at)))
 
     def note_unanswered(self, message: str, began: float, reliability: float, now: float) -> None:
         """Count an unanswered message, and eject the hop (take it out of use) if this has happened repeatedly.
 
         A message is overtaken if the hop has answered a later one in time. That ejects only an unreliable hop.
         """
-        is_overtaken = self._answered_began > began
+        is_overtaken = self._answered_attempt_began_at > began
         # The hop's latency has changed suddenly since this message began, so the two cannot be compared.
-        if is_overtaken and began < self._changed_at:
+        if is_overtaken and began < self._latency_changed_at:
             return
-        if not self.is_ejected and now >= self._counted_at + FORGOTTEN_S:
-            self.state = HangState.DOUBTED
+        if not self.is_ejected and now >= self._counted_at + EVIDENCE_TTL_S:
+            self.state = HangState.SUSPECT
             self._unanswered.clear()
             self._pause = Pause()
         self._counted_at = now
@@ -189,7 +189,7 @@ class Hangs:
             self._unanswered[message] = False
         if not is_overtaken:
             self._unanswered_at = now
-        is_repeated = len(self._unanswered) >= UNANSWERED_MIN or self.state is HangState.RETURNED
+        is_repeated = len(self._unanswered) >= UNANSWERED_MIN or self.state is HangState.PROBATION
         if self.is_ejected:
             self._pause.repeat(now)
         elif is_repeated and (not is_overtaken or reliability < RELIABILITY_MIN):
@@ -201,18 +201,18 @@ class Hangs:
         A hop that was out of use (ejected) and wholly silent (mute) is then only slow, and may be tested at once. If
         the hop has answered a later message in time, this one no longer counts against it.
         """
-        was_mute = self.is_mute(now)
-        is_failed_test = self.is_ejected and began >= self._ejected_at and not was_mute
+        was_unresponsive = self.is_unresponsive(now)
+        is_failed_test = self.is_ejected and began >= self._ejected_at and not was_unresponsive
         if not is_failed_test:
             self._unanswered_at = -math.inf
-        if was_mute:
+        if was_unresponsive:
             self._pause.end(now)
         self._silent_since = math.inf
-        if self._answered_began > began:
+        if self._answered_attempt_began_at > began:
             self._unanswered.pop(message, None)
         elif message in self._unanswered:
             self._unanswered[message] = True
-        if self._answered_began <= began or self.is_ejected:
+        if self._answered_attempt_began_at <= began or self.is_ejected:
             self._set_late(now - began)
 
     def note_timely(self, began: float, now: float, count: int = 1) -> None:
@@ -220,13 +220,13 @@ class Hangs:
 
         A hop that was suspected of hanging is used again, and after enough such replies its record is cleared.
         """
-        self._answered_began = max(self._answered_began, began)
-        if self.state is HangState.SOUND or began < self._ejected_at:
+        self._answered_attempt_began_at = max(self._answered_attempt_began_at, began)
+        if self.state is HangState.HEALTHY or began < self._ejected_at:
             return
-        self._acquit(now)
+        self._readmit(now)
         self._timely_count += count
         self._unanswered = {message: False for message, is_late in self._unanswered.items() if not is_late}
-        if self._timely_count >= FORGIVEN_AFTER or not self._unanswered:
+        if self._timely_count >= RESET_AFTER_REPLIES or not self._unanswered:
             self.forget(now)
 
     def note_accepted(self) -> None:
@@ -235,7 +235,7 @@ class Hangs:
 
     def note_latency_change(self, now: float) -> None:
         """Record that the hop has suddenly become much slower or quicker."""
-        self._changed_at = now
+        self._latency_changed_at = now
 
     def begin_test(self, now: float) -> None:
         """Record that a message is sent to the ejected hop. It is a test if one is due."""
@@ -247,19 +247,19 @@ class Hangs:
 
     def adopt(self, step: str, now: float) -> None:
         """Eject the hop because several nodes have seen it hang, unless it has just worked for this one."""
-        if not self.is_ejected and now - self._answered_began >= WORKING_S:
+        if not self.is_ejected and now - self._answered_attempt_began_at >= RECENT_SUCCESS_S:
             self.step = self.step or step
             self._eject(now)
 
     def note_answered_elsewhere(self, now: float) -> None:
         """Use the hop again because another node does. Sessions that are still silent then count as overtaken."""
-        self._answered_began = now
-        self._changed_at = now
-        self._acquit(now)
+        self._answered_attempt_began_at = now
+        self._latency_changed_at = now
+        self._readmit(now)
 
-    def lose_witnesses(self, now: float) -> None:
+    def note_reports_withdrawn(self, now: float) -> None:
         """Test a hop at once that is out of use only on other nodes' reports, as they no longer see it hang."""
-        if self.state is HangState.MUTE:
+        if self.state is HangState.UNRESPONSIVE:
             self._set_late(now - self._ejected_at)
             self._pause.end(now)
 
@@ -268,16 +268,16 @@ class Hangs:
         if self.is_ejected:
             self._pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
 
-    def is_witness(self, now: float) -> bool:
+    def has_seen_hang(self, now: float) -> bool:
         """Return True if this node's own mail has gone unanswered, and nothing has contradicted that since."""
-        return now - self._unanswered_at < (math.inf if self.is_ejected else WITNESS_S)
+        return now - self._unanswered_at < (math.inf if self.is_ejected else REPORTED_S)
 
     def build_report(self, now: float) -> HangReport | None:
         """Return the report for other nodes that this hop leaves mail unanswered, or None if the hop is in order."""
-        if not (self.is_ejected or self.is_witness(now)):
+        if not (self.is_ejected or self.has_seen_hang(now)):
             return None
         is_due = self.is_ejected and self._pause.is_over(now)
-        return HangReport(self.step, self.is_witness(now), self.is_ejected, is_due, self._test_count)
+        return HangReport(self.step, self.has_seen_hang(now), self.is_ejected, is_due, self._test_count)
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
@@ -286,10 +286,10 @@ class Hangs:
         self._pause.end(now)
         self._test_at = min(self._test_at, now)
 
-    def _acquit(self, now: float) -> None:
+    def _readmit(self, now: float) -> None:
         """Use a hop again that seemed to hang. Until `forget` is called, one more hang takes it out for longer."""
         if self.is_ejected:
-            self.state = HangState.RETURNED
+            self.state = HangState.PROBATION
             self._returned_at = now
         self._unanswered_at = -math.inf
         self._silent_since = math.inf
@@ -297,19 +297,19 @@ class Hangs:
 
     def forget(self, now: float) -> None:
         """Drop all evidence against the hop."""
-        self._acquit(now)
-        self.state = HangState.SOUND
+        self._readmit(now)
+        self.state = HangState.HEALTHY
         self.step = ""
         self._unanswered.clear()
         self._pause = Pause()
 
     def is_outdated(self, now: float) -> bool:
-        """Return True if the hop is ejected, but no mail has come to test it for `FORGOTTEN_S`."""
-        return self.is_ejected and now >= self._pause.until + FORGOTTEN_S
+        """Return True if the hop is ejected, but no mail has come to test it for `EVIDENCE_TTL_S`."""
+        return self.is_ejected and now >= self._pause.until + EVIDENCE_TTL_S
 
     def _eject(self, now: float) -> None:
         """Take a hanging hop out of use until a message tests it, after a pause that doubles each time."""
-        self.state = HangState.MUTE
+        self.state = HangState.UNRESPONSIVE
         self._ejected_at = now
         self._counted_at = now
         self._test_at = now

@@ -21,8 +21,8 @@ from router.value import value
 
 HALF_LIFE_S = 600.0
 """After this time, an attempt counts at most half. With a higher value, an idle link keeps a bad record for longer."""
-WORTH_S = 5000.0
-"""Counts that are `t` seconds old are worth at most `WORTH_S / t` attempts.
+DECAY_ATTEMPT_S = 5000.0
+"""Counts that are `t` seconds old are worth at most `DECAY_ATTEMPT_S / t` attempts.
 
 So the little mail that a poor host gets soon outweighs a busy past. A higher value has less noise, and a later return.
 """
@@ -30,7 +30,7 @@ ATTEMPTS_MAX = 200.0
 """Most attempts that are counted. With a higher value, a busy link's reliability follows a change later."""
 ASSUMED_SUCCESSES = 2.0
 """The successes that are assumed of every link. With a higher value, the first failures of a new link count less."""
-FADED = 0.1
+NEGLIGIBLE_COUNT = 0.1
 """Failures that count less than this are forgotten, so that the next one is a single failure again."""
 STREAK_MIN = 3
 """So many failures in a row outweigh a long good record, until an attempt succeeds."""
@@ -51,7 +51,7 @@ class Failure(enum.Enum):
 
 
 @value
-class Tally:
+class DecayedCounts:
     """Counts of attempts. They are fractions, because older attempts count less."""
 
     attempts: float = 0.0
@@ -60,10 +60,10 @@ class Tally:
     has_recurred: bool = False
     """True if the failures are of several attempts."""
 
-    def __add__(self, other: Tally) -> Tally:
+    def __add__(self, other: DecayedCounts) -> DecayedCounts:
         failures = self.failures + other.failures
-        has_recurred = self.has_recurred or other.has_recurred or min(self.failures, other.failures) >= FADED
-        return Tally(self.attempts + other.attempts, failures, self.harms + other.harms, has_recurred)
+        has_recurred = self.has_recurred or other.has_recurred or min(self.failures, other.failures) >= NEGLIGIBLE_COUNT
+        return DecayedCounts(self.attempts + other.attempts, failures, self.harms + other.harms, has_recurred)
 
     @property
     def failure_share(self) -> float:
@@ -78,26 +78,28 @@ class Tally:
         """The share of the attempts that succeed. One failure does not lower it, as the message may be the cause."""
         return 1 - self.failure_share if self.has_recurred else 1.0
 
-    def scale(self, factor: float) -> Tally:
+    def scale(self, factor: float) -> DecayedCounts:
         failures = self.failures * factor
-        return Tally(self.attempts * factor, failures, self.harms * factor, self.has_recurred and failures >= FADED)
+        return DecayedCounts(
+            self.attempts * factor, failures, self.harms * factor, self.has_recurred and failures >= NEGLIGIBLE_COUNT
+        )
 
-    def age(self, elapsed_s: float) -> Tally:
+    def age(self, elapsed_s: float) -> DecayedCounts:
         """Return what the counts are worth after some time."""
         if elapsed_s <= 0 or not self.attempts:
             return self
-        return self.scale(0.5 ** (elapsed_s / HALF_LIFE_S) / (1 + self.attempts * elapsed_s / WORTH_S))
+        return self.scale(0.5 ** (elapsed_s / HALF_LIFE_S) / (1 + self.attempts * elapsed_s / DECAY_ATTEMPT_S))
 
 
-NO_ATTEMPTS = Tally()
+NO_ATTEMPTS = DecayedCounts()
 
 
 @value
-class DoubtedFailure:
+class PendingFailure:
     """A failure that does not count yet, because its recipient's domain may be the cause."""
 
     domain: str
-    tally: Tally
+    counts: DecayedCounts
     at: float
 
 
@@ -105,7 +107,7 @@ class DoubtedFailure:
 class Reliability:
     """The recent attempts of one link. All times are monotonic seconds."""
 
-    _tally: Tally = NO_ATTEMPTS
+    _counts: DecayedCounts = NO_ATTEMPTS
     _counted_at: float = 0.0
     _harmed_at: float | None = None
     """The time of the first harm since an attempt last succeeded."""
@@ -113,36 +115,36 @@ class Reliability:
     """The number of failures since then."""
     _accepted_domain: str = ""
     """The domain of the last message that the hop has accepted."""
-    _mixed_at: float = -math.inf
+    _multi_domain_at: float = -math.inf
     """When the hop last accepted two messages in a row that were for different domains."""
-    _doubted: DoubtedFailure | None = None
+    _pending: PendingFailure | None = None
     _failed_messages: dict[str, None] = field(default_factory=dict)
     _failing_domains: dict[str, None] = field(default_factory=dict)
     """The domains whose last attempt has failed."""
 
-    def count(self, now: float) -> Tally:
-        return self._tally.age(now - self._counted_at)
+    def count(self, now: float) -> DecayedCounts:
+        return self._counts.age(now - self._counted_at)
 
     def at(self, now: float) -> float:
         """Return the share of the attempts that succeed, from 0 to 1."""
-        if not self._tally.has_recurred:
+        if not self._counts.has_recurred:
             return 1.0
-        tally = self.count(now)
-        streak = min(self._streak, tally.failures) if self._streak >= STREAK_MIN and tally.has_recurred else 0
-        return min(tally.reliability, STREAK_SUCCESSES_MAX / (STREAK_SUCCESSES_MAX + streak))
+        counts = self.count(now)
+        streak = min(self._streak, counts.failures) if self._streak >= STREAK_MIN and counts.has_recurred else 0
+        return min(counts.reliability, STREAK_SUCCESSES_MAX / (STREAK_SUCCESSES_MAX + streak))
 
     def record_success(self, now: float, count: int = 1, domain: str = "") -> None:
         """Record that the hop has accepted `count` messages in time, the last of which was for `domain`."""
-        self._add(Tally(count), now)
+        self._add(DecayedCounts(count), now)
         self._harmed_at = None
         self._streak = 0
         if self._accepted_domain not in ("", domain):
-            self._mixed_at = now
+            self._multi_domain_at = now
         self._accepted_domain = domain
         if domain in self._failing_domains:
             del self._failing_domains[domain]
-        if self._doubted is not None and self._doubted.domain == domain:
-            self._count_doubted(now)
+        if self._pending is not None and self._pending.domain == domain:
+            self._count_pending(now)
 
     def record_failure(self, failure: Failure, now: float, message: str = "", domain: str = "") -> None:
         """Record a failed attempt. `message` and `domain` are empty unless they can be its cause."""
@@ -152,18 +154,18 @@ class Reliability:
         if may_blame_domain and not _remember(self._failing_domains, domain):
             return
         self._streak += 1
-        tally = Tally(1, 1, self._count_harm(failure, now))
-        self._count_doubted(now)
-        if may_blame_domain and self.count(now).failures < FADED:
-            self._doubted = DoubtedFailure(domain, tally, now)
+        counts = DecayedCounts(1, 1, self._count_harm(failure, now))
+        self._count_pending(now)
+        if may_blame_domain and self.count(now).failures < NEGLIGIBLE_COUNT:
+            self._pending = PendingFailure(domain, counts, now)
         else:
-            self._add(tally, now)
+            self._add(counts, now)
 
     def _has_other_domains(self, domain: str, now: float) -> bool:
         """Return False if the hop has lately accepted only this domain, or now fails the last accepted one too."""
         if self._streak > 1 and self._accepted_domain in self._failing_domains:
             return False
-        return domain != self._accepted_domain or now - self._mixed_at < HALF_LIFE_S
+        return domain != self._accepted_domain or now - self._multi_domain_at < HALF_LIFE_S
 
     def _count_harm(self, failure: Failure, now: float) -> int:
         """Return 1 if a failure is a new harm, and otherwise 0. A lasting hang is left to `router.health.hangs`."""
@@ -174,14 +176,14 @@ class Reliability:
             return 1
         return int(failure is Failure.REPLY_LOST and now - self._harmed_at >= OUTAGE_S)
 
-    def _count_doubted(self, now: float) -> None:
-        if self._doubted is not None:
-            self._add(self._doubted.tally.age(now - self._doubted.at), now)
-            self._doubted = None
+    def _count_pending(self, now: float) -> None:
+        if self._pending is not None:
+            self._add(self._pending.counts.age(now - self._pending.at), now)
+            self._pending = None
 
-    def _add(self, new: Tally, now: float) -> None:
-        tally = self.count(now) + new
-        self._tally = tally.scale(ATTEMPTS_MAX / tally.attempts) if tally.attempts > ATTEMPTS_MAX else tally
+    def _add(self, new: DecayedCounts, now: float) -> None:
+        counts = self.count(now) + new
+        self._counts = counts.scale(ATTEMPTS_MAX / counts.attempts) if counts.attempts > ATTEMPTS_MAX else counts
         self._counted_at = now
 
 

@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass, field
 
 from router.addresses import canonical_domain
-from router.health.hangs import GAP_MAX_S, GAP_SHARE
+from router.health.hangs import TEST_GAP_MAX_S, TEST_GAP_SHARE
 
 KEPT_S = 120.0
 """A domain is forgotten when none of its mail has gone unanswered for this long."""
@@ -33,7 +33,7 @@ class DomainHang:
 
     def is_current(self, returned_at: float, now: float) -> bool:
         """Return True if a test has failed lately, and since the host's last hang has ended at `returned_at`."""
-        return self.is_silent and self.seen_at > max(returned_at, now - 2 * GAP_MAX_S)
+        return self.is_silent and self.seen_at > max(returned_at, now - 2 * TEST_GAP_MAX_S)
 
 
 @dataclass(slots=True)
@@ -47,29 +47,29 @@ class SilentDomains:
 
     def find(self, domains: str) -> DomainHang | None:
         """Return the hang of a domain if that is silent, and otherwise None."""
-        hang = self.hangs.get(name_domains(domains))
+        hang = self.hangs.get(build_domain_key(domains))
         return hang if hang is not None and hang.is_silent else None
 
-    def has_only_other(self, domains: str) -> bool:
+    def has_only_other_domain(self, domains: str) -> bool:
         """Return True if all unanswered mail is for one domain, and that is another than the given one."""
-        return len(self.hangs) == 1 and name_domains(domains) not in self.hangs
+        return len(self.hangs) == 1 and build_domain_key(domains) not in self.hangs
 
     def has_hung_before(self, domains: str, at: float) -> bool:
         """Return True if mail for a domain was unanswered at some time, and has got no reply since."""
-        hang = self.hangs.get(name_domains(domains))
+        hang = self.hangs.get(build_domain_key(domains))
         return hang is not None and hang.since <= at
 
     def has_recovered_since(self, domains: str, at: float) -> bool:
         """Return True if the silence of a domain has ended after some time."""
-        return self._recovered_at.get(name_domains(domains), -math.inf) > at
+        return self._recovered_at.get(build_domain_key(domains), -math.inf) > at
 
     def note_unanswered(self, domains: str, message: str, began: float, now: float) -> None:
         """Count an unanswered message. The gaps between the tests of its domain grow as for a mute host."""
-        hang = self.hangs.setdefault(name_domains(domains), DomainHang(message, now, now))
+        hang = self.hangs.setdefault(build_domain_key(domains), DomainHang(message, now, now))
         hang.is_silent |= message != hang.first_message
         hang.seen_at = now
         if began >= hang.tested_at:
-            hang.test_at = began + min(GAP_MAX_S, GAP_SHARE * (now - hang.since))
+            hang.test_at = began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - hang.since))
         if len(self.hangs) > DOMAINS_MAX:
             del self.hangs[next(iter(self.hangs))]
 
@@ -77,11 +77,11 @@ class SilentDomains:
         """Record that a message is sent. If its domain is silent, the next one waits for its result."""
         if (hang := self.find(domains)) is not None:
             hang.tested_at = now
-            hang.test_at = now + GAP_MAX_S
+            hang.test_at = now + TEST_GAP_MAX_S
 
     def note_end(self, domains: str, now: float) -> None:
         """Record that an attempt has ended otherwise than in silence."""
-        name = name_domains(domains)
+        name = build_domain_key(domains)
         hang = self.hangs.pop(name, None)
         if hang is not None and hang.is_silent:
             self._recovered_at = {other: at for other, at in self._recovered_at.items() if now - at < KEPT_S}
@@ -91,6 +91,6 @@ class SilentDomains:
         self.hangs = {name: hang for name, hang in self.hangs.items() if now - hang.seen_at < KEPT_S}
 
 
-def name_domains(domains: str) -> str:
+def build_domain_key(domains: str) -> str:
     """Return the one name under which the comma-separated domains of a message count."""
     return ",".join(sorted(set(map(canonical_domain, domains.split(",")))))

@@ -20,9 +20,9 @@ HOLD_S = 12.0
 class StallState(enum.Enum):
     """Whether the transactions of a link get replies."""
 
-    SOUND = enum.auto()
+    HEALTHY = enum.auto()
     STALLED = enum.auto()
-    PROBED = enum.auto()
+    STALLED_PROBE_OK = enum.auto()
     """It is stalled, and a probe has succeeded, so that another one would show nothing."""
 
 
@@ -31,10 +31,10 @@ class StallWatch:
     """Tracks for how long the transactions of one link have gone without a reply, and for how long they may."""
 
     settings: RouterSettings
-    state: StallState = StallState.SOUND
+    state: StallState = StallState.HEALTHY
     progress_at: float = 0.0
     """When the last reply arrived, or the first transaction in flight began."""
-    several_since: float = 0.0
+    concurrent_since: float = 0.0
     """When the number of transactions in flight last rose above one."""
     inflight_bytes: int = 0
     """The total size of the messages that are being sent."""
@@ -47,7 +47,7 @@ class StallWatch:
 
     @property
     def answers_probes(self) -> bool:
-        return self.state is StallState.PROBED
+        return self.state is StallState.STALLED_PROBE_OK
 
     def begin(self, inflight: int, size_bytes: int, now: float) -> None:
         """Record that transactions begin while `inflight` others are under way."""
@@ -55,19 +55,19 @@ class StallWatch:
             self.progress_at = now
             self.inflight_bytes = 0
         if inflight < 2:
-            self.several_since = now
+            self.concurrent_since = now
         self.inflight_bytes += size_bytes
 
     def note_stall(self, now: float) -> None:
         """Record that the silence has lasted too long."""
-        if self.state is StallState.SOUND:
+        if self.state is StallState.HEALTHY:
             self.state = StallState.STALLED
             self.holds_until = now + HOLD_S
 
     def note_reply(self, now: float) -> None:
         """Record that the hop has replied to a message, or that no reply is awaited any more."""
         self.progress_at = now
-        self.state = StallState.SOUND
+        self.state = StallState.HEALTHY
         self.holds_until = -math.inf
 
     def note_probe(self, now: float, *, succeeded: bool) -> None:
@@ -75,8 +75,8 @@ class StallWatch:
 
         In any other case, the time until the next stall begins anew.
         """
-        if succeeded and self.state is not StallState.SOUND:
-            self.state = StallState.PROBED
+        if succeeded and self.state is not StallState.HEALTHY:
+            self.state = StallState.STALLED_PROBE_OK
         else:
             self.note_reply(now)
 
@@ -89,7 +89,7 @@ class StallWatch:
         allowed_s = self._compute_allowed_s(typical_s)
         stalled_at = self.progress_at + allowed_s
         # The second wait begins when several transactions are in flight, or else with the probe that a stall causes.
-        second_at = min(stalled_at, max(self.progress_at, self.several_since)) if inflight > 1 else stalled_at
+        second_at = min(stalled_at, max(self.progress_at, self.concurrent_since)) if inflight > 1 else stalled_at
         return second_at + allowed_s
 
     def _compute_allowed_s(self, typical_s: float | None) -> float:

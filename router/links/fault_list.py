@@ -9,10 +9,10 @@ from operator import attrgetter
 
 from router.class_ids import split_class_id
 from router.decision import Hop, HopState
-from router.health.arrivals import Arrivals
+from router.health.deliverability import Deliverability
 from router.health.evidence import Evidence
-from router.health.faults import Fault, FaultKind, Proof, Scope
-from router.health.streaks import NOT_ABOUT_EVERYBODY, ExitRecord, Refusal, Streak, is_firm
+from router.health.faults import Fault, FaultId, FaultKind, Scope
+from router.health.streaks import ABOUT_MESSAGE_OR_SENDER, ExitRecord, Refusal, Streak, is_persistent
 from router.health.suspensions import Suspensions
 from router.links.fault_words import describe_drain, describe_hang, describe_quota, describe_sessions
 from router.links.measured_link import MeasuredLink
@@ -37,7 +37,7 @@ class FaultList:
 
     suspensions: Suspensions
     is_set_aside: Callable[[Hop], bool]
-    arrivals: Arrivals = field(default_factory=Arrivals)
+    deliverability: Deliverability = field(default_factory=Deliverability)
     evidence: Evidence = field(default_factory=Evidence)
 
     def list_faults(self, link: MeasuredLink, now: float, class_id: str = "", *, by_name: bool = False) -> list[Fault]:
@@ -50,10 +50,10 @@ class FaultList:
             faults.append(
                 _describe_fact(FaultKind.SET_ASIDE, link, HopState.SET_ASIDE, SET_ASIDE_REASON, SET_ASIDE_WORDS)
             )
-        if link.hop in self.arrivals.late:
+        if link.hop in self.deliverability.late:
             faults.append(_describe_fact(FaultKind.LATE, link, HopState.LATE, LATE_REASON, words=""))
         for name, record in self.suspensions.list_records(link.hop, class_id):
-            faults += _list_refusals(link, name, record.all, now, is_asked_for=bool(class_id))
+            faults += _list_refusals(link, name, record.all_mail, now, is_asked_for=bool(class_id))
             if by_name:
                 faults += _list_refused_names(link, name, record)
         if class_id and not self.suspensions.refuses(link.hop, class_id):
@@ -71,9 +71,9 @@ class FaultList:
             streak = self.suspensions.find(link.hop, name)
             if streak is None or streak.cause is None or link.accepted_at >= streak.seen_at:
                 continue
-            is_of_all_routes = streak.cause.reading.about in ABOUT_THE_EXIT and not streak.is_of_route
-            fault = _describe_streak(FaultKind.SUSPENDED, Proof(link.hop, Scope.CLASS, name), streak, streak.cause)
-            if (is_of_all_routes or name == route) and self.evidence.get_standing(fault).holds:
+            is_of_all_routes = streak.cause.reading.about in ABOUT_THE_EXIT and not streak.is_route_specific
+            fault = _describe_streak(FaultKind.SUSPENDED, FaultId(link.hop, Scope.CLASS, name), streak, streak.cause)
+            if (is_of_all_routes or name == route) and self.evidence.get_status(fault).is_active:
                 yield fault
 
 
@@ -93,7 +93,7 @@ def list_link_faults(link: MeasuredLink, now: float) -> Iterator[Fault]:
     for domain in link.list_silent_domains(now):
         words = "does not answer in time for the recipient's domain"
         fault = _describe_fact(FaultKind.DOMAIN_UNANSWERED, link, HopState.HANGING, words, words)
-        yield replace(fault, proof=Proof(link.hop, Scope.DOMAIN, name=domain), is_outage=False)
+        yield replace(fault, fault_id=FaultId(link.hop, Scope.DOMAIN, name=domain), is_outage=False)
 
 
 def is_outdated(streak: Streak, link: MeasuredLink, now: float) -> bool:
@@ -103,7 +103,7 @@ def is_outdated(streak: Streak, link: MeasuredLink, now: float) -> bool:
 
 def _describe_fact(kind: FaultKind, link: MeasuredLink, state: HopState, reason: str, words: str) -> Fault:
     """Return a fault that holds whatever other nodes have seen."""
-    return Fault(kind, Proof(link.hop, Scope.MAIL), state, reason, words=words, is_disprovable=False)
+    return Fault(kind, FaultId(link.hop, Scope.MAIL), state, reason, words=words, can_peers_clear=False)
 
 
 def _describe_sessions(link: MeasuredLink) -> Fault:
@@ -111,13 +111,13 @@ def _describe_sessions(link: MeasuredLink) -> Fault:
     breaker = link.breaker
     return Fault(
         FaultKind.SESSIONS_FAIL,
-        Proof(link.hop, Scope.SESSION if breaker.failed_as is HopState.DOWN else Scope.MAIL),
+        FaultId(link.hop, Scope.SESSION if breaker.failed_as is HopState.DOWN else Scope.MAIL),
         HopState.DOWN if link.is_on_standby else breaker.failed_as,
         breaker.fault,
         breaker.failed_at,
         describe_sessions(breaker.failed_as, breaker.fault),
-        is_disprovable=not link.is_on_standby,
-        is_probed=True,
+        can_peers_clear=not link.is_on_standby,
+        is_cleared_by_probe=True,
     )
 
 
@@ -132,19 +132,19 @@ def _list_hangs(link: MeasuredLink, now: float) -> Iterator[Fault]:
     times = hangs.times
     is_long = now - times.silent_since >= SILENCE_SHOWN_S
     if hangs.is_ejected:
-        is_hang = link.is_silent or hangs.is_mute(now) or hangs.is_witness(now)
+        is_hang = link.is_silent or hangs.is_unresponsive(now) or hangs.has_seen_hang(now)
     else:
         is_hang = link.is_silent and is_long
     yield Fault(
         FaultKind.HANGS if is_hang else FaultKind.UNANSWERED,
-        Proof(link.hop, Scope.MAIL),
+        FaultId(link.hop, Scope.MAIL),
         HopState.HANGING,
         f"mail hangs at {hangs.step}",
         failed_at=max(times.counted_at, times.silent_since) if hangs.is_silent else times.counted_at,
         words=describe_hang(hangs.step) if hangs.is_ejected or link.is_silent else "",
         since=times.silent_since,
         is_outage=is_hang or (is_long and hangs.has_own_evidence),
-        is_first_hand=hangs.is_silent or hangs.is_witness(now),
+        is_first_hand=hangs.is_silent or hangs.has_seen_hang(now),
     )
 
 
@@ -153,11 +153,11 @@ def _list_deferrals(link: MeasuredLink, now: float) -> Iterator[Fault]:
     deferrals = link.deferrals
     if deferrals is None or now - deferrals.at >= DEFERRALS_SHOWN_S:
         return
-    fault = Fault(FaultKind.DEFERS_ALL, Proof(link.hop, Scope.MAIL), HopState.REFUSING, deferrals.reply, deferrals.at)
-    if deferrals.are_of_all_mail:
+    fault = Fault(FaultKind.DEFERS_ALL, FaultId(link.hop, Scope.MAIL), HopState.REFUSING, deferrals.reply, deferrals.at)
+    if deferrals.defers_all_mail:
         yield replace(fault, words=f"defers all mail: {deferrals.reply}")
     else:
-        yield replace(fault, kind=FaultKind.DEFERS_SOME, is_outage=False, is_disprovable=deferrals.is_outage(now))
+        yield replace(fault, kind=FaultKind.DEFERS_SOME, is_outage=False, can_peers_clear=deferrals.is_outage(now))
 
 
 def _list_refusals(
@@ -171,18 +171,18 @@ def _list_refusals(
     refusal = streak.cause or next(reversed(streak.refused.values()), None)
     if refusal is None:
         return
-    proof = Proof(link.hop, Scope.CLASS, class_id)
+    fault_id = FaultId(link.hop, Scope.CLASS, class_id)
     blames_exit = refusal.reading.about in ABOUT_THE_EXIT
-    is_clear = blames_exit and is_firm(refusal.reading) and link.accepted_at < streak.seen_at
+    is_clear = blames_exit and is_persistent(refusal.reading) and link.accepted_at < streak.seen_at
     if streak.cause is not None and (is_asked_for or not is_outdated(streak, link, now)):
-        yield _describe_streak(FaultKind.SUSPENDED, proof, streak, refusal)
-    elif refusal.reading.about not in NOT_ABOUT_EVERYBODY or streak.cause or streak.is_long:
-        yield replace(_describe_streak(FaultKind.REFUSES_SOME, proof, streak, refusal), is_outage=is_clear)
+        yield _describe_streak(FaultKind.SUSPENDED, fault_id, streak, refusal)
+    elif refusal.reading.about not in ABOUT_MESSAGE_OR_SENDER or streak.cause or streak.refuses_all:
+        yield replace(_describe_streak(FaultKind.REFUSES_SOME, fault_id, streak, refusal), is_outage=is_clear)
     if is_clear and link.deferrals is None and not link.breaker.fault:  # the mail of any route may disprove it
-        yield _describe_streak(FaultKind.REFUSES_SOME, Proof(link.hop, Scope.MAIL), streak, refusal)
+        yield _describe_streak(FaultKind.REFUSES_SOME, FaultId(link.hop, Scope.MAIL), streak, refusal)
     of_account = (item for item in streak.refused.values() if item.reading.about is About.ACCOUNT)
     if first := next(of_account, None):
-        yield replace(_describe_streak(FaultKind.REFUSES_ACCOUNT, proof, streak, first), is_disprovable=False)
+        yield replace(_describe_streak(FaultKind.REFUSES_ACCOUNT, fault_id, streak, first), can_peers_clear=False)
 
 
 def _list_refused_names(link: MeasuredLink, class_id: str, record: ExitRecord) -> Iterator[Fault]:
@@ -194,14 +194,14 @@ def _list_refused_names(link: MeasuredLink, class_id: str, record: ExitRecord) -
     for kind, scope, streaks in groups:
         for name, streak in streaks:
             if streak.cause is not None:
-                yield _describe_streak(kind, Proof(link.hop, scope, class_id, name), streak, streak.cause)
+                yield _describe_streak(kind, FaultId(link.hop, scope, class_id, name), streak, streak.cause)
 
 
-def _describe_streak(kind: FaultKind, proof: Proof, streak: Streak, quoted: Refusal) -> Fault:
+def _describe_streak(kind: FaultKind, fault_id: FaultId, streak: Streak, quoted: Refusal) -> Fault:
     stops_others = kind in (FaultKind.SUSPENDED, FaultKind.REFUSES_ACCOUNT)
     return Fault(
         kind,
-        proof,
+        fault_id,
         HopState.REFUSING,
         str(quoted),
         streak.seen_at,

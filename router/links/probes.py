@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 
 from router.decision import MX, UP, Hop, HopState
-from router.health.breaker import ON_TRIAL
+from router.health.breaker import UNDER_TEST
 from router.links.measured_link import MeasuredLink
 from router.settings import SCAN_PER_LINK_S, RouterSettings
 
@@ -79,7 +79,7 @@ class Probes:
         for link in filter(self._exists, self._watched):
             if (stall_at := link.stall_at()) is not None:
                 times.append(stall_at)
-            if _is_free_for_probe(link) and (link.watch.needs_probe or link.breaker.state in ON_TRIAL):
+            if _is_free_for_probe(link) and (link.watch.needs_probe or link.breaker.state in UNDER_TEST):
                 times.append(link.used_at + self._settings.trial_interval_s)
         return min(times, default=None)
 
@@ -165,7 +165,7 @@ class Probes:
 
 def _is_busy(link: MeasuredLink) -> bool:
     """Return True if a link has a transaction or a probe under way, or is still being tested."""
-    is_tested = link.breaker.state is HopState.UNKNOWN or link.breaker.state in ON_TRIAL
+    is_tested = link.breaker.state is HopState.UNKNOWN or link.breaker.state in UNDER_TEST
     return bool(link.inflight) or link.probing or is_tested
 
 

@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from gossip.linkstate import AttemptCounts
 from router.decision import Hop, HopKind
-from router.health.reliability import NO_ATTEMPTS, Tally
-from router.health.witnesses import OWN_MACHINE, Witness
+from router.health.live_peers import OWN_MACHINE, LivePeer
+from router.health.reliability import NO_ATTEMPTS, DecayedCounts
 from router.links.measured_link import MeasuredLink
 from router.settings import SCAN_PER_LINK_S
 
@@ -51,7 +51,7 @@ class ScoreReport(NamedTuple):
     """What one member has measured of a smart host."""
 
     machine: str
-    tally: Tally
+    tally: DecayedCounts
     availability: float = 1.0
     is_harmful: bool = False
 
@@ -69,10 +69,10 @@ class Scores:
         self.harm_shares: dict[Hop, float] = {}
         """The share of its mail that each host harms, if it has harmed any."""
 
-    def update(self, witnesses: Iterable[Witness]) -> None:
+    def update(self, live_peers: Iterable[LivePeer]) -> None:
         """Replace the other members' reports."""
         self._reports = {}
-        for node, machine in witnesses:
+        for node, machine in live_peers:
             for link in node.links:
                 if (counts := link.counts) is not None:
                     report = ScoreReport(
@@ -116,7 +116,7 @@ class Scores:
                 self.harmful.add(hop)
 
 
-def _pool(link: MeasuredLink, own: Tally, others: Sequence[ScoreReport], now: float) -> None:
+def _pool(link: MeasuredLink, own: DecayedCounts, others: Sequence[ScoreReport], now: float) -> None:
     """Set the bounds that the other members' reports put on the scores of a link."""
     link.pooled_availability = 1.0
     link.pooled_reliability = 1.0
@@ -133,7 +133,7 @@ def _pool(link: MeasuredLink, own: Tally, others: Sequence[ScoreReport], now: fl
         link.pooled_reliability = 1 - (own + borrowed.scale(link.borrowed_attempts / borrowed.attempts)).failure_share
 
 
-def _sum_harms(reports: Sequence[ScoreReport]) -> Tally:
+def _sum_harms(reports: Sequence[ScoreReport]) -> DecayedCounts:
     """Return the counts that show the harm which the host itself does."""
     outlier = _find_outlier(reports, attrgetter("harms"))
     rest = _sum_without(reports, outlier)
@@ -143,9 +143,9 @@ def _sum_harms(reports: Sequence[ScoreReport]) -> Tally:
     return rest if rest.attempts * own.harm_share >= OWN_FAULT_HARMS_MIN else rest + own
 
 
-def _find_outlier(reports: Sequence[ScoreReport], count: Callable[[Tally], float]) -> str | None:
+def _find_outlier(reports: Sequence[ScoreReport], count: Callable[[DecayedCounts], float]) -> str | None:
     """Return the machine at which something goes wrong far more often than at the others that use a host, or None."""
-    tallies: defaultdict[str, Tally] = defaultdict(Tally)
+    tallies: defaultdict[str, DecayedCounts] = defaultdict(DecayedCounts)
     for report in reports:
         tallies[report.machine] += report.tally
     worst = max(tallies, key=lambda machine: count(tallies[machine]))
@@ -154,16 +154,16 @@ def _find_outlier(reports: Sequence[ScoreReport], count: Callable[[Tally], float
     return worst if round(rest.attempts) and is_far_worse else None
 
 
-def _sum_without(reports: Iterable[ScoreReport], machine: str | None) -> Tally:
+def _sum_without(reports: Iterable[ScoreReport], machine: str | None) -> DecayedCounts:
     return sum((report.tally for report in reports if report.machine != machine), NO_ATTEMPTS)
 
 
-def _read_counts(counts: AttemptCounts) -> Tally:
+def _read_counts(counts: AttemptCounts) -> DecayedCounts:
     failures = counts.failures_milli / 1000
-    return Tally(counts.attempts_milli / 1000, failures, counts.harms_milli / 1000, has_recurred=failures > 1)
+    return DecayedCounts(counts.attempts_milli / 1000, failures, counts.harms_milli / 1000, has_recurred=failures > 1)
 
 
-def _follow(advertised: AttemptCounts | None, tally: Tally, *, is_harmful: bool) -> AttemptCounts | None:
+def _follow(advertised: AttemptCounts | None, tally: DecayedCounts, *, is_harmful: bool) -> AttemptCounts | None:
     """Return the counts to advertise: the earlier ones unless they differ markedly, and None for an idle link."""
     if not round(tally.attempts):
         return None
@@ -173,7 +173,7 @@ def _follow(advertised: AttemptCounts | None, tally: Tally, *, is_harmful: bool)
     return AttemptCounts(round(milli.attempts), round(milli.failures), round(milli.harms), is_harmful)
 
 
-def _is_near(old: Tally, new: Tally) -> bool:
+def _is_near(old: DecayedCounts, new: DecayedCounts) -> bool:
     return (
         _compute_ratio(old.attempts, new.attempts) < ADVERTISE_ATTEMPTS_RATIO
         and _compute_ratio(old.failures, new.failures) < ADVERTISE_RATIO

@@ -110,7 +110,7 @@ class WarmStart:
         """
         is_idle = not link.open_count and (own is None or abs(wall - own.at) > QUIET_S)
         has_listened = bool(self._adjacency.reports.connections) or now >= self._listens_until
-        had_outage = now - link.breaker.trial_at <= QUIET_S
+        had_outage = now - link.breaker.retried_at <= QUIET_S
         return (is_idle or link.window.is_new) and has_listened and not had_outage
 
     def _report(self, now: float) -> bool:

@@ -10,9 +10,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-WAIT_MAX_S = 3600.0
+COSTLIER_WAIT_MAX_S = 3600.0
 """The longest wait for a costlier exit. With a higher value, the sender learns later of a message that nobody takes."""
-QUOTED_MAX = 3
+QUOTED_REPLIES_MAX = 3
 """Most replies that a message keeps for its bounce."""
 REPLY_CHARACTERS_MAX = 200
 
@@ -39,16 +39,19 @@ def add_objection(earlier: Sequence[Objection], new: Objection) -> tuple[Objecti
     reply = new.reply[:REPLY_CHARACTERS_MAX].encode(errors="replace").decode()
     by_hop[new.hop_id] = replace(new, reply=reply, age_s=by_hop.get(new.hop_id, new).age_s)
     objections = list(by_hop.values())
-    return (*objections[:QUOTED_MAX], *(replace(objection, reply="") for objection in objections[QUOTED_MAX:]))
+    return (
+        *objections[:QUOTED_REPLIES_MAX],
+        *(replace(objection, reply="") for objection in objections[QUOTED_REPLIES_MAX:]),
+    )
 
 
 def compute_wait_left_s(objections: Sequence[Objection], age_s: float) -> float:
     """Return for how much longer a message of this age waits for costlier exits; infinity if no such wait runs."""
-    left_s = objections[0].age_s + WAIT_MAX_S - age_s if objections else 0.0
+    left_s = objections[0].age_s + COSTLIER_WAIT_MAX_S - age_s if objections else 0.0
     return left_s if left_s > 0 else math.inf
 
 
-def list_declining(objections: Sequence[Objection], age_s: float) -> tuple[str, ...]:
-    """Return the ids of the hosts that a message must not be offered. After `WAIT_MAX_S`, all are asked again."""
+def list_excluded_hosts(objections: Sequence[Objection], age_s: float) -> tuple[str, ...]:
+    """Return the ids of the hosts whose objections are final. After `COSTLIER_WAIT_MAX_S`, all are asked again."""
     is_waiting = compute_wait_left_s(objections, age_s) < math.inf
     return tuple(objection.hop_id for objection in objections if objection.is_final and is_waiting)

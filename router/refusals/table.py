@@ -1,7 +1,7 @@
 """Says what happens to a refused message if the refusing host has the last word.
 
 The table starts from what the reply is about (`router.reading`). A reading can be wrong, and a bounce cannot be undone,
-so most rows also ask what the host has done with other mail (`OtherMail`). `router.refusals.treatment` consults the
+so most rows also ask what the host has done with other mail (`ExitEvidence`). `router.refusals.treatment` consults the
 table, and has the rules that can overrule it.
 """
 
@@ -13,22 +13,22 @@ from dataclasses import dataclass
 
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
 
-DOUBT_S = 3600.0
+SOFT_BOUNCE_S = 3600.0
 """How long a message waits after a 5yz reply that other mail neither confirms nor contradicts.
 
 A longer time gives a host that has a fault more time to recover, and tells the sender of a bad message later.
 """
-MANY = 3
+BURST_REFUSALS_MIN = 3
 """This many refusals that do not blame their messages may mean that the host has a cap.
 
 With a higher value, more good mail bounces at the start of a cap. With a lower one, more bad mail bounces late.
 """
-GATHERING_S = 45.0
+BURST_WAIT_S = 45.0
 """How long a refusal that may be the first of many is not believed. By default, the third retry comes just after that.
 
 With a lower value, the first messages beyond a cap bounce before others have shown that it is one.
 """
-MAY_MEAN_DOMAIN = frozenset({About.RECIPIENT, About.UNKNOWN})
+POSSIBLY_DOMAIN_WIDE = frozenset({About.RECIPIENT, About.UNKNOWN})
 """The readings of a reply to RCPT that a host may give for every address of a domain that another host can reach."""
 
 
@@ -37,9 +37,9 @@ class Treatment(enum.Enum):
 
     BOUNCE = enum.auto()
     """Return the message to its sender."""
-    STAY = enum.auto()
+    DEFER_SAME_EXIT = enum.auto()
     """Defer the message, and retry it only at the exit that refused it."""
-    WAIT = enum.auto()
+    DEFER = enum.auto()
     """Defer the message, and retry it at any exit."""
     ELSEWHERE = enum.auto()
     """Offer the message to another exit now."""
@@ -50,14 +50,14 @@ class Treatment(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class OtherMail:
+class ExitEvidence:
     """What other mail shows about a refusal. The default is a first refusal with nothing to compare."""
 
-    takes_nothing: bool = False
+    refuses_all: bool = False
     """True if the host has refused several messages in a row, so that its refusals prove nothing about a message."""
-    proven: bool = False
+    accepted_comparable: bool = False
     """True if the host has accepted a comparable message since it first refused this one."""
-    others_pass: bool = False
+    accepted_other_mail: bool = False
     """True if the host has accepted any mail since it first refused this message."""
     suspended: bool = False
     """True if the exit is suspended for everybody, or for the sender of this message."""
@@ -67,9 +67,9 @@ class OtherMail:
     """True if the host has refused several addresses of this domain in a row, and no other exit has agreed lately."""
     age_s: float = 0.0
     """The time since the host first refused this message."""
-    is_one_of_many: bool = False
-    """True if the host may be giving such replies to good mail (`router.health.crowd`)."""
-    is_alone: bool = True
+    is_in_burst: bool = False
+    """True if the host may be giving such replies to good mail (`router.health.refusal_burst`)."""
+    is_isolated: bool = True
     """False if the host has refused another message or recipient too, and may be at fault itself in both cases."""
     may_have_cap: bool = False
     """True if the host has accepted mail that it had refused before, and has done so since it refused this message."""
@@ -80,7 +80,7 @@ class Situation:
     """A refusal with its circumstances. The methods are the conditions of the table, and `decide` has the fields."""
 
     reading: Reading
-    other_mail: OtherMail
+    evidence: ExitEvidence
     alternative: bool
     observed: bool
     client_waits: bool
@@ -92,15 +92,15 @@ class Situation:
     def has_alternative(self) -> bool:
         return self.alternative
 
-    def is_beyond_limiter(self) -> bool:
+    def is_ignored_by_limiter(self) -> bool:
         """Return True if pacing would not help, because the limiter ignores what strangers cause."""
         return self.reading.of_stranger and not self.reading.per_session
 
-    def is_final(self) -> bool:
-        return is_final_word(self.reading)
+    def is_authoritative(self) -> bool:
+        return is_authoritative_reply(self.reading)
 
-    def is_final_5yz(self) -> bool:
-        return self.is_final() and self.reading.permanent
+    def is_authoritative_5yz(self) -> bool:
+        return self.is_authoritative() and self.reading.permanent
 
     def fits_elsewhere(self) -> bool:
         """Return True if the message is too large for this exit for good, and another one takes its size."""
@@ -111,47 +111,47 @@ class Situation:
         reading = self.reading
         keeps_deferring = self.repeated and not reading.permanent and not reading.names_full_mailbox
         if reading.stage is Stage.RCPT:
-            return self.alternative and (keeps_deferring or self.other_mail.may_refuse_domain)
+            return self.alternative and (keeps_deferring or self.evidence.may_refuse_domain)
         gives_no_reason = reading.about is About.UNKNOWN and not reading.hints_at_verdict
         return self.alternative and keeps_deferring and gives_no_reason
 
-    def is_fresh_5yz(self) -> bool:
+    def is_current_5yz(self) -> bool:
         """Return True for a 5yz reply that has just been given, or that a waiting client can still be given."""
         return self.reading.permanent and (self.client_waits or not self.observed)
 
-    def may_bounce(self) -> bool:
+    def is_credible_5yz(self) -> bool:
         """Return True for a fresh 5yz reply that is not one of many, and will hardly become one."""
-        is_one_of_many = self.other_mail.takes_nothing or self.other_mail.is_one_of_many
-        return self.is_fresh_5yz() and not is_one_of_many and not self.may_be_first_of_many()
+        is_in_burst = self.evidence.refuses_all or self.evidence.is_in_burst
+        return self.is_current_5yz() and not is_in_burst and not self.may_begin_burst()
 
-    def may_be_first_of_many(self) -> bool:
+    def may_begin_burst(self) -> bool:
         """Return True if it is too early to tell a reply from the start of a cap. A single typo does not wait."""
-        is_single_typo = self.reading.may_mean_typo and self.other_mail.is_alone
-        return self.reading.may_be_own_fault and self.other_mail.age_s < GATHERING_S and not is_single_typo
+        is_single_typo = self.reading.may_mean_typo and self.evidence.is_isolated
+        return self.reading.may_be_host_fault and self.evidence.age_s < BURST_WAIT_S and not is_single_typo
 
     def is_message_at_fault(self) -> bool:
         """Return True if a reply that blames the message is believed. A host that takes nothing needs more proof."""
-        if self.other_mail.takes_nothing:
-            return self.is_fresh_5yz() and (self.other_mail.proven or self.client_waits)
-        return self.is_fresh_5yz()
+        if self.evidence.refuses_all:
+            return self.is_current_5yz() and (self.evidence.accepted_comparable or self.client_waits)
+        return self.is_current_5yz()
 
-    def is_exit_in_order(self) -> bool:
+    def exit_seems_healthy(self) -> bool:
         """Return True if a 5yz reply that blames the exit is backed by neither a suspension nor a named period."""
-        return self.may_bounce() and not self.other_mail.suspended and not self.reading.period_s
+        return self.is_credible_5yz() and not self.evidence.suspended and not self.reading.period_s
 
-    def is_exit_cleared(self) -> bool:
+    def is_exit_proven_healthy(self) -> bool:
         """Return True if a reply blames the exit, but the exit has accepted comparable mail since."""
-        return self.is_exit_in_order() and self.other_mail.proven
+        return self.exit_seems_healthy() and self.evidence.accepted_comparable
 
-    def may_be_cleared_soon(self) -> bool:
+    def may_prove_healthy_soon(self) -> bool:
         """Return True if a client still waits, and other mail may show within seconds that the exit works."""
-        return self.is_exit_in_order() and self.client_waits and not self.observed
+        return self.exit_seems_healthy() and self.client_waits and not self.observed
 
-    def is_proven(self) -> bool:
+    def is_confirmed(self) -> bool:
         """Return True if the host has refused the message, accepted a comparable one, and refused it again."""
-        return self.may_bounce() and self.other_mail.proven
+        return self.is_credible_5yz() and self.evidence.accepted_comparable
 
-    def may_move(self) -> bool:
+    def may_fail_over(self) -> bool:
         """Return True if the refusal is probably not about the message, so that another exit may be offered it.
 
         Spam must not be offered to one provider after another, and a verdict on it comes after the final dot. A refusal
@@ -160,30 +160,32 @@ class Situation:
         if self.reading.about is About.SENDER or self.reading.stage in (Stage.MAIL, Stage.DATA):
             return True
         if self.reading.stage is Stage.RCPT:
-            return self.other_mail.suspended or not self.other_mail.others_pass
-        return self.other_mail.suspended and not self.other_mail.may_be_spam
+            return self.evidence.suspended or not self.evidence.accepted_other_mail
+        return self.evidence.suspended and not self.evidence.may_be_spam
 
-    def can_move(self) -> bool:
-        return self.may_move() and self.alternative
+    def can_fail_over(self) -> bool:
+        return self.may_fail_over() and self.alternative
 
-    def needs_look_before_move(self) -> bool:
+    def should_observe_first(self) -> bool:
         """Return True if a message could move, but other mail may soon show that its recipient is the cause."""
-        has_no_time = self.observed or self.client_waits
-        is_unclear = self.reading.stage is Stage.RCPT and not self.other_mail.suspended
-        return self.can_move() and is_unclear and not has_no_time
+        cannot_observe = self.observed or self.client_waits
+        is_unclear = self.reading.stage is Stage.RCPT and not self.evidence.suspended
+        return self.can_fail_over() and is_unclear and not cannot_observe
 
-    def is_doubt_over(self) -> bool:
+    def is_soft_bounce_over(self) -> bool:
         """Return True if a 5yz reply that other mail has not confirmed is accepted as final nevertheless.
 
-        That is so after `DOUBT_S`, or at once if the client is still connected and can be given the reply.
+        That is so after `SOFT_BOUNCE_S`, or at once if the client is still connected and can be given the reply.
         """
-        if not self.may_bounce() or self.other_mail.suspended:
+        if not self.is_credible_5yz() or self.evidence.suspended:
             return False
-        is_plausible = self.other_mail.others_pass or (self.reading.about is About.UNKNOWN and self.other_mail.is_alone)
-        return self.client_waits or (is_plausible and self.other_mail.age_s >= DOUBT_S)
+        is_plausible = self.evidence.accepted_other_mail or (
+            self.reading.about is About.UNKNOWN and self.evidence.is_isolated
+        )
+        return self.client_waits or (is_plausible and self.evidence.age_s >= SOFT_BOUNCE_S)
 
-    def must_stay(self) -> bool:
-        return self.reading.permanent and not self.may_move()
+    def must_retry_same_exit(self) -> bool:
+        return self.reading.permanent and not self.may_fail_over()
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,36 +202,36 @@ SENDER_OR_UNKNOWN = frozenset({About.SENDER, About.UNKNOWN})
 
 TABLE = (
     # The host limits the rate or the connections.
-    Row(ABOUT_A_LIMIT, Situation.is_beyond_limiter, Treatment.WAIT),
+    Row(ABOUT_A_LIMIT, Situation.is_ignored_by_limiter, Treatment.DEFER),
     Row(ABOUT_A_LIMIT, Situation.always, Treatment.THROTTLE),
     # A mail store speaks for its recipients.
-    Row(ANYTHING, Situation.is_final_5yz, Treatment.BOUNCE),
-    Row(ANYTHING, Situation.is_final, Treatment.WAIT),
+    Row(ANYTHING, Situation.is_authoritative_5yz, Treatment.BOUNCE),
+    Row(ANYTHING, Situation.is_authoritative, Treatment.DEFER),
     # The host may be unable to reach the recipient's domain, or keeps deferring the message without a reason.
-    Row(MAY_MEAN_DOMAIN, Situation.needs_second_opinion, Treatment.ELSEWHERE),
+    Row(POSSIBLY_DOMAIN_WIDE, Situation.needs_second_opinion, Treatment.ELSEWHERE),
     # The host blames the recipient, the content or the size.
     Row({About.SIZE}, Situation.fits_elsewhere, Treatment.ELSEWHERE),
     Row(ABOUT_THE_MESSAGE, Situation.is_message_at_fault, Treatment.BOUNCE),
-    Row(ABOUT_THE_MESSAGE, Situation.always, Treatment.STAY),
+    Row(ABOUT_THE_MESSAGE, Situation.always, Treatment.DEFER_SAME_EXIT),
     # The host blames our account, our address or itself.
     Row(ABOUT_THE_EXIT, Situation.has_alternative, Treatment.ELSEWHERE),
-    Row(ABOUT_THE_EXIT, Situation.is_exit_cleared, Treatment.BOUNCE),
-    Row(ABOUT_THE_EXIT, Situation.may_be_cleared_soon, Treatment.OBSERVE),
-    Row(ABOUT_THE_EXIT, Situation.always, Treatment.WAIT),
+    Row(ABOUT_THE_EXIT, Situation.is_exit_proven_healthy, Treatment.BOUNCE),
+    Row(ABOUT_THE_EXIT, Situation.may_prove_healthy_soon, Treatment.OBSERVE),
+    Row(ABOUT_THE_EXIT, Situation.always, Treatment.DEFER),
     # The host blames the sender, or does not say why it refuses.
-    Row(SENDER_OR_UNKNOWN, Situation.is_proven, Treatment.BOUNCE),
-    Row({About.UNKNOWN}, Situation.needs_look_before_move, Treatment.OBSERVE),
-    Row(SENDER_OR_UNKNOWN, Situation.can_move, Treatment.ELSEWHERE),
-    Row(SENDER_OR_UNKNOWN, Situation.is_doubt_over, Treatment.BOUNCE),
-    Row(SENDER_OR_UNKNOWN, Situation.must_stay, Treatment.STAY),
-    Row(SENDER_OR_UNKNOWN, Situation.always, Treatment.WAIT),
+    Row(SENDER_OR_UNKNOWN, Situation.is_confirmed, Treatment.BOUNCE),
+    Row({About.UNKNOWN}, Situation.should_observe_first, Treatment.OBSERVE),
+    Row(SENDER_OR_UNKNOWN, Situation.can_fail_over, Treatment.ELSEWHERE),
+    Row(SENDER_OR_UNKNOWN, Situation.is_soft_bounce_over, Treatment.BOUNCE),
+    Row(SENDER_OR_UNKNOWN, Situation.must_retry_same_exit, Treatment.DEFER_SAME_EXIT),
+    Row(SENDER_OR_UNKNOWN, Situation.always, Treatment.DEFER),
 )
 """What follows from a refusal. The first row that applies decides."""
 
 
 def decide(
     reading: Reading,
-    other_mail: OtherMail,
+    evidence: ExitEvidence,
     *,
     alternative: bool,
     observed: bool = False,
@@ -242,7 +244,7 @@ def decide(
     again after `Treatment.OBSERVE`. `client_waits` is True if the refusal can still be passed to a client whose sender
     may be forged, which is better than a bounce later. `repeated` is True if the host has refused the last attempt too.
     """
-    situation = Situation(reading, other_mail, alternative, observed, client_waits, repeated)
+    situation = Situation(reading, evidence, alternative, observed, client_waits, repeated)
     return next(row.treatment for row in TABLE if reading.about in row.about and row.condition(situation))
 
 
@@ -254,15 +256,15 @@ def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 
     `age_s` is the time since the message first got a 5yz reply that blamed the address.
     """
     if reading.about in ABOUT_A_LIMIT:
-        return decide(reading, OtherMail(), alternative=False)
+        return decide(reading, ExitEvidence(), alternative=False)
     if not blames_address(reading):
-        return Treatment.BOUNCE if reading.permanent else Treatment.WAIT
+        return Treatment.BOUNCE if reading.permanent else Treatment.DEFER
     if alternative:
         return Treatment.ELSEWHERE
-    return Treatment.BOUNCE if reading.permanent and age_s >= DOUBT_S else Treatment.WAIT
+    return Treatment.BOUNCE if reading.permanent and age_s >= SOFT_BOUNCE_S else Treatment.DEFER
 
 
-def is_final_word(reading: Reading) -> bool:
+def is_authoritative_reply(reading: Reading) -> bool:
     """Return True if an MX host or LMTP server has refused the message itself, so that its reply needs no check.
 
     A reply without a reason counts too, except at MAIL, where it may be about this node.

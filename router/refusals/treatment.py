@@ -19,13 +19,16 @@ from typing import NamedTuple, Protocol
 from router.decision import OutcomeKind
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
 from router.refusals.objections import Objection, add_objection, compute_wait_left_s
-from router.refusals.table import MANY, OtherMail, Treatment, decide, decide_at_mx
+from router.refusals.table import BURST_REFUSALS_MIN, ExitEvidence, Treatment, decide, decide_at_mx
 
-RETRY_S = 5.0
+RETRIED_AFTER_S = 5.0
 """An objection that is repeated after this time has had its retry. An idle exit may never give more proof."""
-CLOSE_COUNT = 2 * MANY
-"""`MANY` refusals among so many successive recipients may be a cap. With more, the typos of a mailing bounce late."""
-ENDS_HERE = (Treatment.BOUNCE, Treatment.STAY)
+BURST_SPAN_RECIPIENTS = 2 * BURST_REFUSALS_MIN
+"""`BURST_REFUSALS_MIN` refusals among this many successive recipients may mean that the host has reached a cap.
+
+With a higher value, the mistyped addresses of a mailing bounce late.
+"""
+NO_FAILOVER = (Treatment.BOUNCE, Treatment.DEFER_SAME_EXIT)
 """The treatments after which no other exit gets the message."""
 
 Treatments = dict[Reading, Treatment]
@@ -37,7 +40,7 @@ class RefusedMessage:
     """The facts about an attempt that has got negative replies."""
 
     hop_id: str
-    refusals: Mapping[Reading, OtherMail]
+    refusals: Mapping[Reading, ExitEvidence]
     """Each negative reply, with what the host's answers to other mail show about it."""
     readings: Sequence[Reading | None]
     """The reading for each recipient, in order. It is None for a recipient that was not refused."""
@@ -82,14 +85,15 @@ class Exits(Protocol):
     def list_working(self) -> set[str]:
         """Return the ids of the exits that are believed to take mail now."""
 
-    def allow_move(self) -> bool:
+    def try_spend_failover_budget(self) -> bool:
         """Return True if the sender's allowance for moves after unexplained refusals covers the message.
 
-        A node counts the message against that allowance (`router.refusals.unexplained`), once however often it asks.
+        A node counts the message against that allowance (`router.refusals.failover_budget`), once however often it
+        asks.
         """
 
 
-class Chosen(NamedTuple):
+class Disposition(NamedTuple):
     """What follows from an attempt."""
 
     treatments: Treatments
@@ -98,18 +102,18 @@ class Chosen(NamedTuple):
     """The objections to store with the message, or None if the attempt adds none."""
 
 
-def choose_treatments(message: RefusedMessage, exits: Exits) -> Chosen:
+def choose_treatments(message: RefusedMessage, exits: Exits) -> Disposition:
     """Return what follows from each negative reply of an attempt."""
     message = _drop_link_failures(message)
     if message.is_at_mx:
-        return Chosen(_look_up_at_mx(message, exits))
-    message = _weigh_accepted_recipients(message)
+        return Disposition(_apply_mx_rules(message, exits))
+    message = _use_accepted_recipients(message)
     if message.has_verdict:
-        return Chosen(_keep_at_host(message))
-    treatments = _look_up_within_allowance(message, exits.has_alternative, exits)
-    chosen = Chosen(treatments | _bounce_if_all_deny_relaying(message, exits))
-    chosen = _ask_other_hosts(message, chosen, exits)
-    return _wait_for_preferred_host(message, chosen, exits)
+        return Disposition(_keep_at_host(message))
+    treatments = _apply_table_within_budget(message, exits.has_alternative, exits)
+    disposition = Disposition(treatments | _bounce_if_all_deny_relaying(message, exits))
+    disposition = _apply_objections(message, disposition, exits)
+    return _wait_for_preferred_host(message, disposition, exits)
 
 
 def may_take_second_choice(message: RefusedMessage, exits: Exits) -> bool:
@@ -119,11 +123,11 @@ def may_take_second_choice(message: RefusedMessage, exits: Exits) -> bool:
     """
     if message.is_at_mx or message.has_verdict:
         return False
-    treatments = _look_up_within_allowance(_drop_link_failures(message), lambda about: about is not About.SIZE, exits)
+    treatments = _apply_table_within_budget(_drop_link_failures(message), lambda about: about is not About.SIZE, exits)
     if set(treatments.values()) == {Treatment.ELSEWHERE}:
         return True
     is_first_objection = not message.objections and all(reading.is_objection for reading in treatments)
-    return is_first_objection and _may_leave(treatments, exits)
+    return is_first_objection and _try_failover(treatments, exits)
 
 
 def _drop_link_failures(message: RefusedMessage) -> RefusedMessage:
@@ -131,25 +135,25 @@ def _drop_link_failures(message: RefusedMessage) -> RefusedMessage:
     if message.kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED):
         return message
     refusals = {}
-    for reading, other_mail in message.refusals.items():
+    for reading, evidence in message.refusals.items():
         refuses_transaction = reading.permanent and reading.stage is not Stage.CONNECT
         blocks_node = message.is_at_mx and blames_address(reading)
         names_cause = blocks_node or reading.about in ABOUT_A_LIMIT | ABOUT_THE_MESSAGE
         if refuses_transaction or (names_cause and message.kind is OutcomeKind.HOP_TEMPFAIL):
-            refusals[reading] = other_mail
+            refusals[reading] = evidence
     return replace(message, refusals=refusals)
 
 
-def _look_up_at_mx(message: RefusedMessage, exits: Exits) -> Treatments:
+def _apply_mx_rules(message: RefusedMessage, exits: Exits) -> Treatments:
     """Take a domain's MX hosts at their word. Another exit can help only if a reply blames this node's address."""
     can_bypass = any(exits.has_alternative(reading.about) for reading in filter(blames_address, message.refusals))
     return {
-        reading: decide_at_mx(reading, alternative=can_bypass, age_s=other_mail.age_s)
-        for reading, other_mail in message.refusals.items()
+        reading: decide_at_mx(reading, alternative=can_bypass, age_s=evidence.age_s)
+        for reading, evidence in message.refusals.items()
     }
 
 
-def _weigh_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
+def _use_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
     """Let the accepted recipients of the attempt, if it has any, take the place of other mail.
 
     They prove that a refusal in unknown words is about its recipient. But if the host refuses the last recipient, a cap
@@ -158,46 +162,48 @@ def _weigh_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
     if message.kind is not OutcomeKind.ACCEPTED:
         return message
     refusals = {}
-    for reading, other_mail in message.refusals.items():
-        is_one_of_many = other_mail.is_one_of_many or _are_close_together(message.readings, reading)
-        may_be_capped = is_one_of_many or reading in message.readings[-1:]
+    for reading, evidence in message.refusals.items():
+        is_in_burst = evidence.is_in_burst or _are_close_together(message.readings, reading)
+        may_be_capped = is_in_burst or reading in message.readings[-1:]
         is_of_recipient = reading.about is About.UNKNOWN and reading.stage is Stage.RCPT
-        refusals[reading] = OtherMail(proven=is_of_recipient and not may_be_capped, others_pass=True)
+        refusals[reading] = ExitEvidence(
+            accepted_comparable=is_of_recipient and not may_be_capped, accepted_other_mail=True
+        )
     return replace(message, refusals=refusals)
 
 
 def _keep_at_host(message: RefusedMessage) -> Treatments:
     """Follow the table as if no other exit existed, so that no recipient takes spam to another provider."""
-    treatments = _look_up(message, lambda _about: False)
-    waiting = [reading for reading, treatment in treatments.items() if treatment is Treatment.WAIT]
-    return treatments | dict.fromkeys(waiting, Treatment.STAY)
+    treatments = _apply_table(message, lambda _about: False)
+    waiting = [reading for reading, treatment in treatments.items() if treatment is Treatment.DEFER]
+    return treatments | dict.fromkeys(waiting, Treatment.DEFER_SAME_EXIT)
 
 
-def _look_up(message: RefusedMessage, has_alternative: Callable[[About], bool]) -> Treatments:
+def _apply_table(message: RefusedMessage, has_alternative: Callable[[About], bool]) -> Treatments:
     """Return what the table says about each reply."""
     return {
         reading: decide(
             reading,
-            other_mail,
+            evidence,
             alternative=has_alternative(reading.about),
             observed=message.is_observed,
             client_waits=message.client_waits,
             repeated=message.is_repeated,
         )
-        for reading, other_mail in message.refusals.items()
+        for reading, evidence in message.refusals.items()
     }
 
 
-def _look_up_within_allowance(
+def _apply_table_within_budget(
     message: RefusedMessage, has_alternative: Callable[[About], bool], exits: Exits
 ) -> Treatments:
-    """Like `_look_up`, but a second opinion after the final dot needs the allowance, since the mail may be spam."""
-    treatments = _look_up(message, has_alternative)
+    """Like `_apply_table`, but a second opinion after the final dot needs the allowance, since the mail may be spam."""
+    treatments = _apply_table(message, has_alternative)
     moving = [reading for reading, treatment in treatments.items() if treatment is Treatment.ELSEWHERE]
     if not (message.is_repeated and any(reading.stage is Stage.DOT for reading in moving)):
         return treatments
-    without_opinion = _look_up(replace(message, is_repeated=False), has_alternative)
-    return treatments if treatments == without_opinion or exits.allow_move() else without_opinion
+    without_failover = _apply_table(replace(message, is_repeated=False), has_alternative)
+    return treatments if treatments == without_failover or exits.try_spend_failover_budget() else without_failover
 
 
 def _bounce_if_all_deny_relaying(message: RefusedMessage, exits: Exits) -> Treatments:
@@ -208,72 +214,72 @@ def _bounce_if_all_deny_relaying(message: RefusedMessage, exits: Exits) -> Treat
     denials = [reading for reading in message.refusals if reading.denies_relaying]
     if not denials or not {message.hop_id, *message.refusers}.issuperset(exits.list_costs()):
         return {}
-    alone = _look_up(message, lambda _about: False)
-    return {reading: Treatment.BOUNCE for reading in denials if alone[reading] is Treatment.BOUNCE}
+    without_alternative = _apply_table(message, lambda _about: False)
+    return {reading: Treatment.BOUNCE for reading in denials if without_alternative[reading] is Treatment.BOUNCE}
 
 
-def _ask_other_hosts(message: RefusedMessage, chosen: Chosen, exits: Exits) -> Chosen:
+def _apply_objections(message: RefusedMessage, disposition: Disposition, exits: Exits) -> Disposition:
     """Let an objection bounce a message when no exit is left that might accept it, and no sooner."""
     objected: Treatments = {
         reading: treatment
-        for reading, treatment in chosen.treatments.items()
+        for reading, treatment in disposition.treatments.items()
         if reading.is_objection and treatment is not Treatment.OBSERVE
     }
     if not objected:
-        return chosen
+        return disposition
     costs = exits.list_costs()
     has_other_hosts = message.hop_id in costs and len(costs) > 1
-    if not (has_other_hosts and _may_leave(objected, exits)):
-        return chosen
+    if not (has_other_hosts and _try_failover(objected, exits)):
+        return disposition
     objections = add_objection(message.objections, _build_objection(message, objected))
-    awaited = _list_awaited(objections, costs, message.age_s)
-    onward = Treatment.ELSEWHERE if exits.has_alternative_despite(objections) else Treatment.WAIT
-    treatments = dict(chosen.treatments)
+    remaining = _list_remaining_exits(objections, costs, message.age_s)
+    next_treatment = Treatment.ELSEWHERE if exits.has_alternative_despite(objections) else Treatment.DEFER
+    treatments = dict(disposition.treatments)
     for reading, treatment in objected.items():
-        if not awaited:
+        if not remaining:
             treatments[reading] = Treatment.BOUNCE
-        elif treatment in ENDS_HERE and awaited != {message.hop_id}:
-            treatments[reading] = onward
-    return Chosen(treatments, objections)
+        elif treatment in NO_FAILOVER and remaining != {message.hop_id}:
+            treatments[reading] = next_treatment
+    return Disposition(treatments, objections)
 
 
-def _wait_for_preferred_host(message: RefusedMessage, chosen: Chosen, exits: Exits) -> Chosen:
+def _wait_for_preferred_host(message: RefusedMessage, disposition: Disposition, exits: Exits) -> Disposition:
     """Let a message wait if the refusing host only stands in for one that is out, and that has not been asked.
 
     That host must cost no more. After an objection, which may mean spam, it must cost less.
     """
-    spared = list(filter(_speaks_only_for_host, _list_ending(chosen.treatments)))
-    if not spared:
-        return chosen
+    deferrable = list(filter(_speaks_only_for_host, _list_without_failover(disposition.treatments)))
+    if not deferrable:
+        return disposition
     costs = exits.list_costs()
     own_cost = costs.get(message.hop_id, 0)
     asked = {message.hop_id, *(objection.hop_id for objection in message.objections)}
-    out = costs.keys() - asked - exits.list_working()
+    down_untried = costs.keys() - asked - exits.list_working()
     # An exit whose nodes are all away has no known cost.
-    cost_min = min((costs[hop_id] if costs[hop_id] < math.inf else 0 for hop_id in out), default=math.inf)
-    may_be_spam = any(reading.is_objection for reading in spared)
-    stands_in = cost_min < own_cost if may_be_spam else cost_min <= own_cost
-    if not stands_in:
-        return chosen
-    return Chosen(chosen.treatments | dict.fromkeys(spared, Treatment.WAIT), chosen.objections)
+    cost_min = min((costs[hop_id] if costs[hop_id] < math.inf else 0 for hop_id in down_untried), default=math.inf)
+    may_be_spam = any(reading.is_objection for reading in deferrable)
+    is_substitute = cost_min < own_cost if may_be_spam else cost_min <= own_cost
+    if not is_substitute:
+        return disposition
+    return Disposition(disposition.treatments | dict.fromkeys(deferrable, Treatment.DEFER), disposition.objections)
 
 
-def _may_leave(treatments: Treatments, exits: Exits) -> bool:
+def _try_failover(treatments: Treatments, exits: Exits) -> bool:
     """Return True if another provider may be asked. An objection without a reason may mean spam, so few such may."""
-    may_be_spam = any(reading.is_unexplained_objection for reading in _list_ending(treatments))
-    return not may_be_spam or exits.allow_move()
+    may_be_spam = any(reading.is_unexplained_objection for reading in _list_without_failover(treatments))
+    return not may_be_spam or exits.try_spend_failover_budget()
 
 
 def _build_objection(message: RefusedMessage, objected: Treatments) -> Objection:
     """Build the record of this host's objection. It is *final* if the table would bounce the message."""
     reply = next((text for reading, text in message.replies.items() if reading in objected), "")
     is_final = set(objected.values()) == {Treatment.BOUNCE}
-    weighed = [message.refusals[reading] for reading in objected]
-    in_run = any(other_mail.takes_nothing or other_mail.is_one_of_many for other_mail in weighed)
+    evidences = [message.refusals[reading] for reading in objected]
+    in_run = any(evidence.refuses_all or evidence.is_in_burst for evidence in evidences)
     return Objection(message.hop_id, reply, is_final, in_run, message.age_s)
 
 
-def _list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], age_s: float) -> set[str]:
+def _list_remaining_exits(objections: Sequence[Objection], costs: Mapping[str, float], age_s: float) -> set[str]:
     """Return the ids of the exits that might still accept a message to which some have objected.
 
         the exit                       the message waits for it
@@ -287,23 +293,29 @@ def _list_awaited(objections: Sequence[Objection], costs: Mapping[str, float], a
     objecting = {objection.hop_id for objection in objections}
     cost_min = min(costs.get(hop_id, math.inf) for hop_id in objecting)
     waits_for_costlier = compute_wait_left_s(objections, age_s) < math.inf
-    awaited = {hop_id for hop_id, cost in costs.items() if waits_for_costlier or cost <= cost_min} - objecting
+    remaining = {hop_id for hop_id, cost in costs.items() if waits_for_costlier or cost <= cost_min} - objecting
     first, *later = (objection for objection in objections if costs.get(objection.hop_id) == cost_min)
-    doubted = [first, *(objection for objection in later if objection.in_run or age_s < objection.age_s + RETRY_S)]
-    return awaited | {objection.hop_id for objection in doubted if not objection.is_final}
+    doubted = [
+        first,
+        *(objection for objection in later if objection.in_run or age_s < objection.age_s + RETRIED_AFTER_S),
+    ]
+    return remaining | {objection.hop_id for objection in doubted if not objection.is_final}
 
 
-def _list_ending(treatments: Treatments) -> list[Reading]:
-    return [reading for reading, treatment in treatments.items() if treatment in ENDS_HERE]
+def _list_without_failover(treatments: Treatments) -> list[Reading]:
+    return [reading for reading, treatment in treatments.items() if treatment in NO_FAILOVER]
 
 
 def _are_close_together(readings: Sequence[Reading | None], reading: Reading) -> bool:
-    """Return True if `MANY` of some `CLOSE_COUNT` successive recipients have got a reply."""
-    places = [place for place, other in enumerate(readings) if other == reading]
-    return any(last - first < CLOSE_COUNT for first, last in zip(places, places[MANY - 1 :], strict=False))
+    """Return True if `BURST_REFUSALS_MIN` of some `BURST_SPAN_RECIPIENTS` successive recipients have got a reply."""
+    indexes = [index for index, other in enumerate(readings) if other == reading]
+    return any(
+        last - first < BURST_SPAN_RECIPIENTS
+        for first, last in zip(indexes, indexes[BURST_REFUSALS_MIN - 1 :], strict=False)
+    )
 
 
 def _speaks_only_for_host(reading: Reading) -> bool:
     """Return True for a provider's objection, and for a refusal that blames the sender or our account there."""
-    blames_account = reading.about is About.SENDER or reading.about in ABOUT_THE_EXIT
-    return (reading.is_objection or blames_account) and not (reading.from_destination or reading.of_stranger)
+    blames_sender_or_exit = reading.about is About.SENDER or reading.about in ABOUT_THE_EXIT
+    return (reading.is_objection or blames_sender_or_exit) and not (reading.from_destination or reading.of_stranger)

@@ -11,7 +11,7 @@ from gossip.linkstate import NodeId, NodeInfo, Snapshot
 from gossip.status import EventKind, GossipEvent, MemberState, MemberStatus
 from router.class_ids import MX_VIA, split_class_id
 from router.decision import PEER, Hop, HopKind, HopState
-from router.health.evidence import Episode, Standing
+from router.health.evidence import Episode, FaultStatus
 from router.health.suspensions import DIRECT_CLASSES
 from smtp_edge.base.monitoring.findings import Cause, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
@@ -115,10 +115,10 @@ class OutageMonitor:
         episodes = defaultdict(list)
         lapsed = set()
         for episode in self._node.engine.faults.evidence.episodes.values():
-            hop = episode.fault.proof.hop
-            if episode.fault.is_outage and episode.fault.is_first_hand and episode.standing.holds:
+            hop = episode.fault.fault_id.hop
+            if episode.fault.is_outage and episode.fault.is_first_hand and episode.status.is_active:
                 episodes[hop].append(episode)
-            elif episode.standing is Standing.UNTESTED and self._has_lapsed(episode):
+            elif episode.status is FaultStatus.STALE and self._has_lapsed(episode):
                 lapsed.add(Topic(hop.id, Kind.FAILURE))
         self._recorded = episodes
         seen = dict([*self._see_hosts(now), *self._see_members(now)])
@@ -126,7 +126,7 @@ class OutageMonitor:
 
     def _has_lapsed(self, untested: Episode) -> bool:
         """Return True if an episode still held at the last look."""
-        return untested in self._recorded.get(untested.fault.proof.hop, ())
+        return untested in self._recorded.get(untested.fault.fault_id.hop, ())
 
     def _add_waiting(self, seen: dict[Topic, Sight]) -> dict[Topic, Sight]:
         """Add to each fault the mail that has no way out because of it."""
@@ -203,18 +203,18 @@ class OutageMonitor:
         episodes = self._recorded[hop]
         latest = max(episodes, key=lambda episode: episode.fault.failed_at)
         trouble = latest.fault
-        classes = {episode.fault.proof.class_id for episode in episodes}
+        classes = {episode.fault.fault_id.class_id for episode in episodes}
         routes = {MX_VIA if name == DIRECT_CLASSES else split_class_id(name)[0] for name in classes}
         link = self._node.engine.link(hop)
         is_silent = trouble.state is HopState.HANGING and link is not None and link.is_silent
-        failed_at = now if is_silent and latest.is_awaited else trouble.failed_at
+        failed_at = now if is_silent and latest.has_waiting_mail else trouble.failed_at
         return Sight(
             trouble.state.value,
             trouble.reason,
             routes=tuple(sorted(routes)) if all(classes) else self._list_routes(hop),
-            age_s=now - latest.held_since,
+            age_s=now - latest.outage_since,
             untested_s=0.0 if trouble.state is HopState.DOWN else max(UNTESTED_MIN_S, now - failed_at),
-            own_s=now - latest.since if latest.standing is Standing.OWN else 0.0,
+            own_s=now - latest.since if latest.status is FaultStatus.LOCAL else 0.0,
         )
 
     def _list_routes(self, hop: Hop) -> tuple[str, ...]:

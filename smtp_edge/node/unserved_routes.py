@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from router.decision import ACCEPTED, Hop, HopKind
-from router.health.deferrals import is_own_deferral
-from router.health.suspensions import group_class
+from router.health.deferrals import is_host_deferral
+from router.health.suspensions import get_class_key
 from router.reading import About
 from smtp_edge.control.health.facts import Unserved
 from smtp_edge.core.dispatch.waiting_delivery import Attempt
@@ -39,7 +39,7 @@ class UnservedRoutes:
     def note_attempts(self, attempts: Sequence[Attempt], now: float) -> None:
         """Record finished attempts of one class at one hop. A message that other mail has overtaken does not count."""
         hop = attempts[0].hop
-        class_id = group_class(attempts[0].waiting.queue_key.class_id)
+        class_id = get_class_key(attempts[0].waiting.queue_key.class_id)
         for attempt in attempts:
             if attempt.result.kind is ACCEPTED:
                 self.passed_at[class_id] = now
@@ -68,4 +68,4 @@ def _blames_host(attempt: Attempt) -> bool:
     if reading is None:
         return attempt.silence is not None
     blames_setup = reading.about in (About.SENDER, About.ACCOUNT, About.ADDRESS) and not reading.permanent
-    return not reading.of_stranger and (blames_setup or is_own_deferral(reading))
+    return not reading.of_stranger and (blames_setup or is_host_deferral(reading))

@@ -12,7 +12,7 @@ from gossip.linkstate import Snapshot
 from gossip.wire.payloads import read_fields
 from router.decision import Hop, HopKind
 from router.explain.whatif import Forecast, Hypothesis, WhatIfAnswer
-from router.health.witnesses import is_witness
+from router.health.live_peers import is_live_peer
 from router.limits.limit import PERIOD_MAX_S
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -84,7 +84,7 @@ def read_load(snapshot: Snapshot, at: Sequence[str]) -> dict[str, dict[str, floa
     load_mps: dict[str, dict[str, float]] = {}
     for node in snapshot.nodes:
         for item in node.load.classes:
-            if item.ingress_mmps and is_witness(node, snapshot):
+            if item.ingress_mmps and is_live_peer(node, snapshot):
                 load_mps.setdefault(item.class_id, {})[node.node_id] = item.ingress_mmps / 1000
     if not at:
         return load_mps

@@ -7,15 +7,15 @@ from typing import Any
 
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
 from router.refusals.objections import Objection
-from router.refusals.table import GATHERING_S, MANY, OtherMail, Treatment
+from router.refusals.table import BURST_REFUSALS_MIN, BURST_WAIT_S, ExitEvidence, Treatment
 from router.refusals.treatment import Exits, RefusedMessage, choose_treatments
 
 REFUSING_HOST = "host:refusing"
-PROVEN = OtherMail(proven=True, others_pass=True, age_s=GATHERING_S)
+PROVEN = ExitEvidence(accepted_comparable=True, accepted_other_mail=True, age_s=BURST_WAIT_S)
 WORDS = {
     Treatment.BOUNCE: "bounces",
-    Treatment.STAY: "waits, and is retried only at this host",
-    Treatment.WAIT: "waits, and is retried",
+    Treatment.DEFER_SAME_EXIT: "waits, and is retried only at this host",
+    Treatment.DEFER: "waits, and is retried",
     Treatment.ELSEWHERE: "goes to another smart host at once",
     Treatment.OBSERVE: "goes to another smart host after 3 s, unless the host accepts other mail",
     Treatment.THROTTLE: "waits until the node has slowed down; it never bounces for this",
@@ -50,7 +50,7 @@ class SupposedExits(Exits):
     def list_working(self) -> set[str]:
         return {REFUSING_HOST, "host:other"} if self.has_other else {REFUSING_HOST}
 
-    def allow_move(self) -> bool:
+    def try_spend_failover_budget(self) -> bool:
         return True
 
 
@@ -60,14 +60,14 @@ def describe_effects(reading: Reading, code: int) -> dict[str, Any]:
     limited = reading.about in ABOUT_A_LIMIT
     host = "gets a new connection" if reading.per_session else CONSEQUENCES.get(about, "is used as before")
     ends_session = reading.stage is Stage.CONNECT or (code == 421 and about in CONSEQUENCES)
-    if reading.from_destination and _treat(reading, OtherMail(), has_other=True) is Treatment.ELSEWHERE:
+    if reading.from_destination and _treat(reading, ExitEvidence(), has_other=True) is Treatment.ELSEWHERE:
         message = "goes to a fallback host of its route, or else is offered to one other node, and then waits"
         host = "is avoided by this node if that repeats"
     elif ends_session and not limited:
         message = "goes to another next hop at once, or waits; it never bounces for this"
         host = "is paused after 3 refused sessions in a row, or after a refused login"
     elif reading.from_destination:
-        message = WORDS[_treat(reading, OtherMail())]
+        message = WORDS[_treat(reading, ExitEvidence())]
         host = host if limited else "is used as before"
     else:
         message = _describe_at_smart_host(reading)
@@ -83,29 +83,31 @@ def describe_effects(reading: Reading, code: int) -> dict[str, Any]:
 
 def _describe_at_smart_host(reading: Reading) -> str:
     """Say what follows from a reply with another host and without one, and how other mail can change that."""
-    first = _treat(reading, OtherMail(), has_other=True)
-    alone = _treat(reading, OtherMail())
+    first = _treat(reading, ExitEvidence(), has_other=True)
+    alone = _treat(reading, ExitEvidence())
     lack = "none takes it" if reading.is_objection else "there is none"
     words = WORDS[first] if first is alone else f"{WORDS[first]}; if {lack}, it {WORDS[alone]}"
     if reading.about is About.SIZE and not reading.is_objection:
         words = words.replace("another smart host", "a smart host with a higher known size limit")
     if alone is Treatment.BOUNCE:
-        if _treat(reading, OtherMail(takes_nothing=True)) is not Treatment.BOUNCE:
+        if _treat(reading, ExitEvidence(refuses_all=True)) is not Treatment.BOUNCE:
             words += ", unless it is at least the third in a row that the host refuses"
     elif _treat(reading, PROVEN) is Treatment.BOUNCE:
         words += "; it bounces if it is refused again after other mail of its sender was accepted"
         if _treat(reading, replace(PROVEN, age_s=0)) is not Treatment.BOUNCE:
-            words += f" and {GATHERING_S:.0f} s have passed"
-        if reading.may_be_own_fault:
-            words += f", unless {MANY} or more were refused at about the same time"
-    elif first is not _treat(reading, OtherMail(), has_other=True, is_repeated=True):
+            words += f" and {BURST_WAIT_S:.0f} s have passed"
+        if reading.may_be_host_fault:
+            words += f", unless {BURST_REFUSALS_MIN} or more were refused at about the same time"
+    elif first is not _treat(reading, ExitEvidence(), has_other=True, is_repeated=True):
         words += "; after the second such reply it goes to another smart host"
     return words
 
 
-def _treat(reading: Reading, other_mail: OtherMail, *, has_other: bool = False, is_repeated: bool = False) -> Treatment:
+def _treat(
+    reading: Reading, evidence: ExitEvidence, *, has_other: bool = False, is_repeated: bool = False
+) -> Treatment:
     """Return what a node does with a message to one recipient that gets this reply."""
     message = RefusedMessage(
-        REFUSING_HOST, {reading: other_mail}, (reading,), is_at_mx=reading.from_destination, is_repeated=is_repeated
+        REFUSING_HOST, {reading: evidence}, (reading,), is_at_mx=reading.from_destination, is_repeated=is_repeated
     )
     return choose_treatments(message, SupposedExits(has_other)).treatments[reading]

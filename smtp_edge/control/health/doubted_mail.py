@@ -12,14 +12,14 @@ from datetime import datetime
 from router.decision import Hop
 from router.health.streaks import Refusal
 from router.reading import About
-from router.refusals.table import DOUBT_S
+from router.refusals.table import SOFT_BOUNCE_S
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.sql.search import RefusedDelivery
 from smtp_edge.core.queue.wait import Stuck
 
 UNTESTED_S = 900.0
 """Refused mail shows trouble if its hosts have accepted nothing for this long. With less, a quiet site gets alarms."""
-OVERDUE_S = 2 * DOUBT_S
+OVERDUE_S = 2 * SOFT_BOUNCE_S
 """Bad mail has bounced after this time, if other mail passes."""
 EXAMINED_MAX = 1000
 """Most refused deliveries that are examined. These oldest ones stand for the rest."""
@@ -72,8 +72,8 @@ def awaits_bounce(context: Context, mail: RefusedDelivery) -> bool:
 def _seems_to_work(context: Context, hop: Hop, class_id: str, refusal: Refusal) -> bool:
     """Return True if a host has accepted mail at any node since it refused a delivery, or has had little time to."""
     observer = context.observer
-    other_mail = observer.weigh(hop, class_id, refusal)
-    if other_mail.takes_nothing or other_mail.may_have_cap or observer.refuses_all(hop):
+    evidence = observer.gather_evidence(hop, class_id, refusal)
+    if evidence.refuses_all or evidence.may_have_cap or observer.refuses_all(hop):
         return False
-    has_accepted = other_mail.others_pass or observer.find_success_elsewhere(hop, class_id) > refusal.first_at
-    return has_accepted or other_mail.age_s < UNTESTED_S
+    has_accepted = evidence.accepted_other_mail or observer.find_success_elsewhere(hop, class_id) > refusal.first_at
+    return has_accepted or evidence.age_s < UNTESTED_S

@@ -14,7 +14,7 @@ import structlog
 
 from router.decision import Hop, HopState
 from router.health.deferred_senders import DeferredSender, DeferredSenders
-from router.health.evidence import Evidence, Standing
+from router.health.evidence import Evidence, FaultStatus
 from router.health.faults import Fault, Scope
 from router.health.streaks import Streak
 from router.reading import About
@@ -75,13 +75,13 @@ def find_problems(faults: Sequence[Fault], evidence: Evidence, now: float) -> It
     yield from _describe_untested(evidence, now)
     by_class = defaultdict[tuple[Hop, str], list[Fault]](list)
     for fault in faults:
-        if fault.proof.class_id:
-            by_class[fault.proof.hop, fault.proof.class_id].append(fault)
+        if fault.fault_id.class_id:
+            by_class[fault.fault_id.hop, fault.fault_id.class_id].append(fault)
     for (hop, _), of_class in by_class.items():
         of_all_mail = _select_streaks(of_class, Scope.CLASS)
         if not any(streak.cause for streak in of_all_mail.values()):
-            disprovable = (fault for fault in of_class if fault.is_disprovable)
-            yield from _describe_refusals(hop, [fault for fault in disprovable if evidence.get_standing(fault).holds])
+            disprovable = (fault for fault in of_class if fault.can_peers_clear)
+            yield from _describe_refusals(hop, [fault for fault in disprovable if evidence.get_status(fault).is_active])
 
 
 def _describe_refusals(hop: Hop, faults: Sequence[Fault]) -> Iterator[Finding]:
@@ -96,7 +96,7 @@ def _describe_refusals(hop: Hop, faults: Sequence[Fault]) -> Iterator[Finding]:
         blames_sender = own.cause is not None and own.cause.reading.about is About.SENDER
         variant = Variant.USUAL if blames_sender else Variant.UNEXPLAINED
         yield Finding(Cause.SENDER_REFUSED, hop.name, WARNING, tidy_line(text), advise(own), variant=variant)
-    elif streak is not None and streak.is_long and streak.refused:
+    elif streak is not None and streak.refuses_all and streak.refused:
         last = next(reversed(streak.refused.values()))
         text = f"{hop.name} has refused several messages in a row, which wait until it accepts one: {last}"
         yield Finding(Cause.RUN_OF_REFUSALS, hop.name, WARNING, tidy_line(text), advise(streak))
@@ -129,7 +129,7 @@ def _name_sender(name: str, streak: Streak) -> str:
 
 def _select_streaks(faults: Sequence[Fault], scope: Scope) -> dict[str, Streak]:
     """Return the streaks behind the faults of one scope, by the name of their sender or domain."""
-    return {fault.proof.name: fault.streak for fault in faults if fault.streak and fault.proof.scope is scope}
+    return {fault.fault_id.name: fault.streak for fault in faults if fault.streak and fault.fault_id.scope is scope}
 
 
 def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
@@ -137,14 +137,14 @@ def _describe_untested(evidence: Evidence, now: float) -> Iterator[Finding]:
     for episode in evidence.episodes.values():
         fault = episode.fault
         has_refused = fault.state is HopState.REFUSING and fault.is_outage and fault.is_first_hand
-        if has_refused and episode.standing is Standing.UNTESTED and not episode.is_awaited:
-            name = fault.proof.hop.name
+        if has_refused and episode.status is FaultStatus.STALE and not episode.has_waiting_mail:
+            name = fault.fault_id.hop.name
             text = f"{name} refused mail {duration(now - fault.failed_at)} ago, and is untested since"
             yield Finding(Cause.EXIT_UNTESTED, name, NOTE, tidy_line(f"{text}: {fault.reason}"))
 
 
 def _is_lasting(streak: Streak) -> bool:
-    return streak.firm or streak.is_for_form
+    return streak.is_persistent or streak.is_for_format
 
 
 def _describe_domains(hop: Hop, streaks: Mapping[str, Streak]) -> Iterator[Finding]:

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from router.addresses import canonical_address, list_domains
 from router.health.streaks import Refusal
-from router.health.suspensions import Addressing
+from router.health.suspensions import EnvelopeKey
 from router.reading import Reading, Stage
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.envelope import Recipient
@@ -98,13 +98,13 @@ def find_doubted(claim: Claim, hop_id: str, now: float, at: datetime) -> Refusal
     if note is None:
         return None
     refusal = build_refusal(claim, hop_id, note.reading, note.reply, now, at)
-    if refusal.reading.may_be_own_fault:
+    if refusal.reading.may_be_host_fault:
         return refusal if refusal.is_repeat and not claim.entry.stranger else None
     has_one_reply = not refusal.recipient or len(claim.delivery.recipients) == 1
-    return refusal if refusal.is_doubted and has_one_reply else None
+    return refusal if refusal.is_unconfirmed and has_one_reply else None
 
 
-def describe_addressing(claim: Claim, recipients: Iterable[Recipient]) -> Addressing:
+def describe_addressing(claim: Claim, recipients: Iterable[Recipient]) -> EnvelopeKey:
     """Return the sender of a delivery, and the domains of some of its recipients."""
     domains = list_domains(recipient.address for recipient in recipients)
-    return Addressing(claim.entry.envelope.sender, domains, claim.delivery.queue_id)
+    return EnvelopeKey(claim.entry.envelope.sender, domains, claim.delivery.queue_id)

@@ -25,7 +25,7 @@ from gossip.transport.local_member import Gossip
 from router.addresses import canonical_address
 from router.decision import ACCEPTED, Hop, HopKind
 from router.engine import RoutingEngine
-from router.health.arrivals import Punctuality, Timing
+from router.health.deliverability import CanaryResult, Punctuality
 from router.links.measured_link import MeasuredLink
 from router.policy import Submission
 from smtp_edge.base.monitoring.findings import Cause, Finding
@@ -112,7 +112,7 @@ class Canaries:
         self._known_keys: tuple[str, ...] = ()
         """The keys of former processes of the cluster, and then those of the present ones."""
         self._set_aside: set[str] = set()
-        self._timings: list[Timing] = []
+        self._timings: list[CanaryResult] = []
         self._saved: object = None
         self.outages: tuple[Outage, ...] = ()
         """The periods in which smart hosts have lost canaries."""
@@ -229,14 +229,14 @@ class Canaries:
             return
         self._timings = timings
         for timing in timings:
-            was_late = timing.hop in self._engine.arrivals.late
+            was_late = timing.hop in self._engine.deliverability.late
             if timing.punctuality is Punctuality.LATE and not was_late:
                 # Event canary.late: The canaries of a smart host arrive late, so it gives way to punctual hosts.
                 log.warning("canary.late", host=timing.hop.name)
             elif timing.punctuality is Punctuality.PUNCTUAL and was_late:
                 # Event canary.punctual: A smart host that was late gets its mail back.
                 log.info("canary.punctual", host=timing.hop.name)
-        self._routing.act(self._engine.set_timings(timings, self._context.now()))
+        self._routing.act(self._engine.set_canary_results(timings, self._context.now()))
 
     def _find_links(self) -> dict[str, MeasuredLink]:
         """Return the links over which this node can send canaries now, by the name of the smart host."""
@@ -431,7 +431,7 @@ class Canaries:
 
     def release(self, name: str, by: str) -> bool:
         """Bring back a smart host in the whole cluster, and return True if it was set aside or late."""
-        if name not in self._set_aside and _hop(name) not in self._engine.arrivals.late:
+        if name not in self._set_aside and _hop(name) not in self._engine.deliverability.late:
             return False
         state = "set aside" if name in self._set_aside else "late"
         log.warning("order", order="host-undrain", what=f"smart host {name} is no longer {state}", by=by)
@@ -488,11 +488,11 @@ def _hop(name: str) -> Hop:
     return Hop(HopKind.SMART_HOST, name)
 
 
-def _build_timing(name: str, record: HostRecord) -> Timing:
+def _build_timing(name: str, record: HostRecord) -> CanaryResult:
     """Describe a host for the router. While its canaries are missing, the time of the last one would mislead."""
     if record.last is None or record.missing >= MISSING_MIN:
-        return Timing(_hop(name), record.punctuality)
-    return Timing(_hop(name), record.punctuality, record.last.took_ms / 1000)
+        return CanaryResult(_hop(name), record.punctuality)
+    return CanaryResult(_hop(name), record.punctuality, record.last.took_ms / 1000)
 
 
 def _find_lost(standing: MembershipView) -> set[NodeId]:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from router.decision import OutcomeKind
 from router.engine import RoutingEngine
-from router.health.streaks import is_firm
+from router.health.streaks import is_persistent
 from router.links.measured_link import MeasuredLink
 from router.reading import ABOUT_THE_EXIT
 from smtp_edge.base.monitoring.problems import tidy_line
@@ -41,5 +41,5 @@ class Post:
         reading = result.reading
         if reading is None or result.own_reply:
             return Rejection(Blame.NO_REPLY, words)
-        is_of_all_mail = reading.about in ABOUT_THE_EXIT and is_firm(reading)
+        is_of_all_mail = reading.about in ABOUT_THE_EXIT and is_persistent(reading)
         return Rejection(Blame.ALL_MAIL if is_of_all_mail else Blame.CANARY, words)

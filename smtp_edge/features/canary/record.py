@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from router.health.arrivals import Punctuality
+from router.health.deliverability import Punctuality
 
 ARRIVALS_KEPT = 12
 """How many numbers of arrived canaries are remembered. Older canaries are ignored, because they could be replays."""

@@ -89,7 +89,11 @@ class Mailer:
         return address
 
     def _is_doubtful(self, hop: Hop, suspects: Suspects) -> bool:
-        return hop.name in suspects.doubtful or hop in self._engine.views.set_aside or hop in self._engine.arrivals.late
+        return (
+            hop.name in suspects.doubtful
+            or hop in self._engine.views.set_aside
+            or hop in self._engine.deliverability.late
+        )
 
     def _list_hosts(self, to: str, size_bytes: int, suspects: Suspects) -> list[MeasuredLink] | None:
         """Return the node's own exits that may take a notice, the best first, or None if it has no route."""

@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from router.health.streaks import TRIAL_FIRST_S
+from router.health.streaks import TEST_PAUSE_FIRST_S
 from router.waiting import NoHop, Obstacle, WaitReason
 from smtp_edge.sinks.api import Unreachable
 
@@ -87,7 +87,7 @@ class Blocked(Unreachable):
 _BY_CAUSE: dict[WaitReason, Blocked] = {
     WaitReason.NO_PATH: Blocked("", ends_cut_through=True, stays_on_disk=True, pause=Pause.BY_AGE),
     WaitReason.OVER_QUOTA: Blocked("", ends_cut_through=True, pause=Pause.BY_AGE),
-    WaitReason.EXITS_REFUSE: Blocked("", retry_in_s=TRIAL_FIRST_S, pause=Pause.SPREAD),
+    WaitReason.EXITS_REFUSE: Blocked("", retry_in_s=TEST_PAUSE_FIRST_S, pause=Pause.SPREAD),
     WaitReason.ADDRESS_BLOCKED: Blocked("", pause=Pause.SPREAD),
     WaitReason.BACKING_OFF: Blocked("", ends_cut_through=True),
     WaitReason.PIN_DOWN: Blocked("", ends_cut_through=True),

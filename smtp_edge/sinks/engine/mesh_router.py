@@ -43,7 +43,7 @@ def build_query(
         avoid=tuple(map(Hop.parse, delivery.avoid)),
         refused_by=tuple(map(Hop.parse, delivery.refused_by)),
         forbidden=tuple(map(Hop.parse, delivery.forbidden)) if delivery.forbidden else (),
-        in_doubt_at=Hop.parse(delivery.prefer) if delivery.prefer else None,
+        in_doubt_hop=Hop.parse(delivery.prefer) if delivery.prefer else None,
         size_bytes=delivery.size_bytes,
         recipients=len(delivery.recipients),
         urgent=delivery.priority == "high",
@@ -55,8 +55,8 @@ def build_query(
         sender=delivery.sender,
         domains=list_domains(recipient.address for recipient in delivery.recipients) if with_domains else (),
         about=About(delivery.about) if delivery.about else None,
-        stay_at=Hop.parse(delivery.stay_at) if delivery.stay_at else None,
-        hung_at=tuple(map(Hop.parse, delivery.hung_at)) if delivery.hung_at else (),
+        sticky_exit=Hop.parse(delivery.stay_at) if delivery.stay_at else None,
+        timed_out_hops=tuple(map(Hop.parse, delivery.hung_at)) if delivery.hung_at else (),
         stranger=delivery.stranger,
         named=named,
         is_moved=is_moved,
@@ -83,7 +83,7 @@ class MeshRouter(Sink):
         """
         engine = self._engine
         now = self._now()
-        is_restricted = engine.restricts(delivery.class_id)
+        is_restricted = engine.needs_per_message_routing(delivery.class_id)
         query = build_query(delivery, with_domains=is_restricted)
         depends_on_envelope = is_restricted or bool(delivery.stay_at)
         answer = engine.pick(query, now)

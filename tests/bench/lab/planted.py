@@ -54,8 +54,8 @@ BUGS: dict[str, Sequence[Patch]] = {
     "spam_waits_for_preferred_host": [
         Patch(
             treatment.choose_treatments,
-            "Chosen(_keep_at_host(message))",
-            "_wait_for_preferred_host(message, Chosen(_keep_at_host(message)), exits)",
+            "Disposition(_keep_at_host(message))",
+            "_wait_for_preferred_host(message, Disposition(_keep_at_host(message)), exits)",
         )
     ],
     "copying_off": [Patch(Feed.__init__, "settings().copies > 1", "False")],

@@ -13,7 +13,7 @@ from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import OverflowDetector, TrackedBacklog
 from router.choice.peers import PeerChooser
 from router.health.breaker import Breaker
-from router.health.hangs import Hangs
+from router.health.hangs import HangDetector
 from router.health.stall import StallWatch
 from router.links import exit_reports
 from router.links.congestion_window import CongestionWindow
@@ -95,7 +95,7 @@ REMOVALS = {
     "reliability": Removal(
         scenarios.lossy_own_link,
         "mean delay",
-        Patch(PeerChooser.choose, " and own_exit.weight(case.now) <= PATH_LENGTH_MIN", ""),
+        Patch(PeerChooser.choose, " and own_exit.weight(context.now) <= PATH_LENGTH_MIN", ""),
     ),
     "deferred mail stays": Removal(
         scenarios.deferring_host, "transfers", Patch(PeerChooser.choose, "and own_exit.is_deferring", "and False")
@@ -146,12 +146,12 @@ REMOVALS = {
     "second opinion": Removal(
         scenarios.blocklisted_relay,
         "longest delay",
-        Patch(NextHopChooser._ask_second_opinion, "if case.may_wait or", "if True or"),
+        Patch(NextHopChooser._ask_second_opinion, "if context.may_wait or", "if True or"),
     ),
     "hand-over": Removal(
         scenarios.drain_with_cheap_host,
         "longest delay",
-        Patch(NextHopChooser._hand_over, "if not case.must_hand_over", "if True"),
+        Patch(NextHopChooser._hand_over, "if not context.must_hand_over", "if True"),
     ),
     # Credit
     "credit": Removal(
@@ -191,25 +191,25 @@ REMOVALS = {
     "listening": Removal(
         scenarios.restart_with_backlog,
         "cost",
-        Patch(NextHopChooser._use_tiers, "case.now < self._listens_until and", "False and"),
+        Patch(NextHopChooser._use_tiers, "context.now < self._gossip_grace_until and", "False and"),
     ),
     "giving way": Removal(
         scenarios.competing_routes,
         "longest delay",
-        Patch(Competition.list_ceded, "if not demands or", "if True or"),
+        Patch(Competition.list_ceded, "if not claims or", "if True or"),
     ),
     "giving way to other relays": Removal(
         scenarios.competing_relays,
         "longest delay",
-        Patch(Competition._list_demanded, "demand.waits_elsewhere or", "False or"),
+        Patch(Competition._list_claimed, "claim.waits_elsewhere or", "False or"),
     ),
     "last slot": Removal(
-        scenarios.steady_narrow_route, "mean delay", Patch(Competition._list_demanded, "* STALE_S > 1", "< 0")
+        scenarios.steady_narrow_route, "mean delay", Patch(Competition._list_claimed, "* STALE_S > 1", "< 0")
     ),
     "loss and gain": Removal(
         scenarios.small_wide_route,
         "mean delay",
-        Patch(Competition._list_demanded, "if not demand.is_worthwhile and", "if False and"),
+        Patch(Competition._list_claimed, "if not claim.is_worthwhile and", "if False and"),
     ),
     # The window
     "window by latency": Removal(
@@ -247,7 +247,7 @@ REMOVALS = {
     "usual loss": Removal(
         scenarios.lossy_only_host,
         "mean delay",
-        Patch(Breaker._is_unlikely, "self.usual_loss**failures <= chance", "True"),
+        Patch(Breaker._is_unlikely, "self.usual_failure_rate**failures <= chance", "True"),
     ),
     "repeated failure": Removal(
         scenarios.poison_at_mx,
@@ -255,7 +255,7 @@ REMOVALS = {
         Patch(Breaker._is_repeat, "return is_same_message", "return False and is_same_message"),
     ),
     "working host": Removal(
-        scenarios.poison_message, "mean delay", Patch(Breaker._refuse, "and may_still_work", "and False")
+        scenarios.poison_message, "mean delay", Patch(Breaker._record_refusal, "and may_still_work", "and False")
     ),
     "flapping": Removal(
         scenarios.only_host_flaps, "duplicates", Patch(Breaker.slots, "1 if is_flapping", "1 if False")
@@ -296,28 +296,32 @@ REMOVALS = {
     ),
     # Hangs
     "ejection": Removal(
-        scenarios.host_hangs_after_dot, "mean delay", Patch(Hangs._eject, "self.state = HangState.MUTE", "return")
+        scenarios.host_hangs_after_dot,
+        "mean delay",
+        Patch(HangDetector._eject, "self.state = HangState.UNRESPONSIVE", "return"),
     ),
     "leaving": Removal(
         scenarios.host_hangs_at_rcpt,
         "longest delay",
-        Patch(silence._is_better_elsewhere, "if case.chooser not in MAY_LEAVE or", "if True or"),
+        Patch(silence._is_better_elsewhere, "if context.mode not in MODES_WITH_ALTERNATIVES or", "if True or"),
     ),
     "single tests": Removal(
         scenarios.hang_for_many_domains,
         "mean delay",
-        Patch(Hangs.is_mute, "if self.state is HangState.SLOW:", "return False\n    if False:"),
+        Patch(HangDetector.is_unresponsive, "if self.state is HangState.SLOW:", "return False\n    if False:"),
     ),
     "freed connection": Removal(
         scenarios.dead_sessions_fill_host,
         "mean delay",
-        Patch(silence._must_give_way, "if not (is_wanted", "if True or (is_wanted"),
+        Patch(silence._must_preempt, "if not (is_wanted", "if True or (is_wanted"),
     ),
     "reported hangs": Removal(
-        scenarios.shared_host_hangs, "mean delay", Patch(Hangs.adopt, "if not self.is_ejected and", "if False and")
+        scenarios.shared_host_hangs,
+        "mean delay",
+        Patch(HangDetector.adopt, "if not self.is_ejected and", "if False and"),
     ),
     "queue inside": Removal(
-        scenarios.burst_queues_in_host, "cost", Patch(silence.is_queued, "if link.hangs.is_ejected", "if True")
+        scenarios.burst_queues_in_host, "cost", Patch(silence.is_queued_remotely, "if link.hangs.is_ejected", "if True")
     ),
     "new latency": Removal(
         scenarios.all_hosts_slow_down,

@@ -213,7 +213,7 @@ class World:
             for n, engine in enumerate(self.engines):
                 self._act(n, engine.apply(snapshot, self.now))
         for n, engine in enumerate(self.engines):
-            engine.note_arrivals({CLASS: self.arrived[n]}, self.now)
+            engine.note_submissions({CLASS: self.arrived[n]}, self.now)
             self.arrived[n] = 0
             changes = engine.on_timer(self.now)
             for hop in engine.probes_due(self.now):

@@ -16,7 +16,7 @@ from router.terms import Terms
 from tests.support.simulation.example_meshes import CLASS, host, node_id, record
 
 POOR = host("poor")
-SOUND = host("sound")
+HEALTHY = host("sound")
 DEFERRED = {"kind": OutcomeKind.MESSAGE_REFUSED, "reading": Reading(About.HOST, Stage.DOT)}
 REPLY_LOST = {"kind": OutcomeKind.IN_DOUBT}
 
@@ -27,7 +27,7 @@ class ScoredCluster:
     def __init__(self, count=1, *, cost=0, share=0.0, **settings):
         self.now = 10.0
         self._numbers = itertools.count()
-        exits = [ExitHop(POOR, "poor", terms=Terms(share=share)), ExitHop(SOUND, "sound", terms=Terms(cost=cost))]
+        exits = [ExitHop(POOR, "poor", terms=Terms(share=share)), ExitHop(HEALTHY, "sound", terms=Terms(cost=cost))]
         self.nodes = [
             RoutingEngine(
                 node_id=node_id(number),

@@ -44,7 +44,7 @@ def arrive(backlogs: Backlogs, since: int, until: int, rate_mps: float, rng: ran
     seen = []
     for second in range(since, until):
         gaps = itertools.accumulate(rng.expovariate(rate_mps) for _ in range(int(10 * rate_mps) + 20))
-        backlogs.note_arrivals({"x": sum(gap < 1 for gap in gaps)}, now=second + 1)
+        backlogs.note_submissions({"x": sum(gap < 1 for gap in gaps)}, now=second + 1)
         seen.append(advertised_mps(backlogs))
     return seen
 
@@ -54,7 +54,7 @@ def arrive(backlogs: Backlogs, since: int, until: int, rate_mps: float, rng: ran
 def test_a_constant_load_is_advertised_at_its_rate(rate_mps: float) -> None:
     for seed in range(10):
         backlogs = Backlogs()
-        backlogs.note_arrivals(counts={}, now=0)
+        backlogs.note_submissions(counts={}, now=0)
         seen = arrive(backlogs, since=0, until=120, rate_mps=rate_mps, rng=random.Random(seed))
         assert statistics.fmean(seen[20:]) == pytest.approx(rate_mps, rel=0.2)
 
@@ -62,7 +62,7 @@ def test_a_constant_load_is_advertised_at_its_rate(rate_mps: float) -> None:
 @pytest.mark.parametrize(("before", "after"), [(10, 30), (30, 10), (5, 0.001)])
 def test_a_change_of_load_is_advertised_within_seconds(before: float, after: float) -> None:
     backlogs = Backlogs()
-    backlogs.note_arrivals(counts={}, now=0)
+    backlogs.note_submissions(counts={}, now=0)
     rng = random.Random(1)
     arrive(backlogs, since=0, until=60, rate_mps=before, rng=rng)
     seen = arrive(backlogs, since=60, until=70, rate_mps=after, rng=rng)
@@ -72,16 +72,16 @@ def test_a_change_of_load_is_advertised_within_seconds(before: float, after: flo
 def test_one_message_after_a_long_silence_is_not_advertised_as_load() -> None:
     backlogs = Backlogs()
     for second in range(300):
-        backlogs.note_arrivals(counts={}, now=second)
-    backlogs.note_arrivals({"x": 1}, now=300)
+        backlogs.note_submissions(counts={}, now=second)
+    backlogs.note_submissions({"x": 1}, now=300)
     assert backlogs.advertise(now=0, ages_s={}) == ()
 
 
 def test_a_negligible_load_is_not_advertised_and_is_then_forgotten() -> None:
     backlogs = Backlogs()
-    backlogs.note_arrivals(counts={}, now=0)
-    backlogs.note_arrivals({"x": 1}, now=1)
+    backlogs.note_submissions(counts={}, now=0)
+    backlogs.note_submissions({"x": 1}, now=1)
     assert advertised_mps(backlogs) == 1
     for second in range(2, 200):
-        backlogs.note_arrivals(counts={}, now=second)
+        backlogs.note_submissions(counts={}, now=second)
     assert backlogs.advertise(now=0, ages_s={}) == ()

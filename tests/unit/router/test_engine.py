@@ -113,7 +113,7 @@ def test_a_peer_without_transit_is_not_used() -> None:
 
 def test_a_hop_in_doubt_comes_first() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
-    decision = engine.decide(RouteQuery(CLASS, in_doubt_at=peer(2)), now=0.0)
+    decision = engine.decide(RouteQuery(CLASS, in_doubt_hop=peer(2)), now=0.0)
     assert (decision.chosen, decision.rule) == (peer(2), "in doubt: the same hop first")
 
 

@@ -5,14 +5,14 @@ import math
 import pytest
 
 from router.decision import Hop, HopState
-from router.health.evidence import Evidence, Standing, Word
-from router.health.faults import Fault, FaultKind, Proof, Scope
+from router.health.evidence import Evidence, FaultStatus, PeerReport
+from router.health.faults import Fault, FaultId, FaultKind, Scope
 
-PROOF = Proof(Hop.parse("host:main"), Scope.MAIL)
+PROOF = FaultId(Hop.parse("host:main"), Scope.MAIL)
 SILENCE = "." * 31
 
 
-def play(story, *, is_awaited=False, **details):
+def play(story, *, has_waiting_mail=False, **details):
     """Return the standing after a step each 10 s: `x` this node fails, `X` another one fails, `+` that one succeeds."""
     evidence = Evidence()
     last = dict.fromkeys("xX+", -math.inf)
@@ -21,35 +21,35 @@ def play(story, *, is_awaited=False, **details):
         if "x" in story[: number + 1]:
             evidence.follow([Fault(FaultKind.DEFERS_ALL, PROOF, HopState.REFUSING, "", last["x"], **details)])
             (episode,) = evidence.episodes.values()
-            episode.is_awaited = is_awaited
-            episode.weigh({"other": Word(last["X"], last["+"])}, 10 * number)
-    return evidence.get_standing(Fault(FaultKind.DEFERS_ALL, PROOF, HopState.REFUSING, "", last["x"]))
+            episode.has_waiting_mail = has_waiting_mail
+            episode.update_status({"other": PeerReport(last["X"], last["+"])}, 10 * number)
+    return evidence.get_status(Fault(FaultKind.DEFERS_ALL, PROOF, HopState.REFUSING, "", last["x"]))
 
 
 @pytest.mark.parametrize(
-    ("story", "details", "standing"),
+    ("story", "details", "status"),
     [
-        ("+x..", {}, Standing.CURRENT),
-        ("x+", {}, Standing.OVER),
-        ("x+X", {}, Standing.OVER),
-        ("x+x", {}, Standing.CURRENT),
-        ("x+x+", {}, Standing.OWN),
-        ("x+x+x", {}, Standing.OWN),
-        ("x+x+X", {}, Standing.CURRENT),
-        ("x+xX+", {}, Standing.OVER),
-        (f"x+{SILENCE}x+", {}, Standing.OVER),
-        (f"x+x+{SILENCE}", {}, Standing.UNTESTED),
-        (f"x{SILENCE}", {}, Standing.UNTESTED),
-        (f"x{SILENCE}+", {}, Standing.OVER),
-        (f"x{SILENCE}x", {}, Standing.CURRENT),
-        (f"x{'.' * 20}X{'.' * 20}", {}, Standing.CURRENT),
-        (f"x{SILENCE}", {"is_awaited": True}, Standing.CURRENT),
-        ("x+", {"is_awaited": True}, Standing.CURRENT),
-        ("x+", {"blames_address": True}, Standing.OWN),
-        (f"X{SILENCE}x", {"is_first_hand": False}, Standing.UNTESTED),
-        (f"x+{SILENCE}", {"is_probed": True}, Standing.CURRENT),
-        ("x+x", {"is_probed": True}, Standing.OWN),
+        ("+x..", {}, FaultStatus.CURRENT),
+        ("x+", {}, FaultStatus.RESOLVED),
+        ("x+X", {}, FaultStatus.RESOLVED),
+        ("x+x", {}, FaultStatus.CURRENT),
+        ("x+x+", {}, FaultStatus.LOCAL),
+        ("x+x+x", {}, FaultStatus.LOCAL),
+        ("x+x+X", {}, FaultStatus.CURRENT),
+        ("x+xX+", {}, FaultStatus.RESOLVED),
+        (f"x+{SILENCE}x+", {}, FaultStatus.RESOLVED),
+        (f"x+x+{SILENCE}", {}, FaultStatus.STALE),
+        (f"x{SILENCE}", {}, FaultStatus.STALE),
+        (f"x{SILENCE}+", {}, FaultStatus.RESOLVED),
+        (f"x{SILENCE}x", {}, FaultStatus.CURRENT),
+        (f"x{'.' * 20}X{'.' * 20}", {}, FaultStatus.CURRENT),
+        (f"x{SILENCE}", {"has_waiting_mail": True}, FaultStatus.CURRENT),
+        ("x+", {"has_waiting_mail": True}, FaultStatus.CURRENT),
+        ("x+", {"blames_address": True}, FaultStatus.LOCAL),
+        (f"X{SILENCE}x", {"is_first_hand": False}, FaultStatus.STALE),
+        (f"x+{SILENCE}", {"is_cleared_by_probe": True}, FaultStatus.CURRENT),
+        ("x+x", {"is_cleared_by_probe": True}, FaultStatus.LOCAL),
     ],
 )
-def test_the_standing_follows_the_newest_evidence(story, details, standing):
-    assert play(story, **details) is standing
+def test_the_status_follows_the_newest_evidence(story, details, status):
+    assert play(story, **details) is status

@@ -180,7 +180,7 @@ def test_draining_takes_nothing_new_and_ends_with_a_trial() -> None:
     assert breaker.drain("again", now=1) is None
     assert link.free_slots(now=1) == 0
     assert breaker.record(REFUSED, reason="", now=2) is None
-    assert breaker.lose("session lost", now=2) is None
+    assert breaker.force_down("session lost", now=2) is None
     assert breaker.undrain("by hand", now=3)
     assert breaker.undrain("again", now=3) is None
     assert breaker.state is HopState.HALF_OPEN

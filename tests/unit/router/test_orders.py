@@ -206,7 +206,7 @@ def test_pinned_mail_waits_while_its_hop_is_down() -> None:
     [
         ({"avoid": (host("a"),)}, "hold: pinned, backing off"),
         ({"peers_only": True}, "hold: pinned to an exit, not due"),
-        ({"in_doubt_at": peer(2)}, "in doubt: the same hop first"),
+        ({"in_doubt_hop": peer(2)}, "in doubt: the same hop first"),
         ({"trace": (node_id(2),)}, "pinned"),
     ],
 )
@@ -324,10 +324,10 @@ def test_a_host_that_the_cluster_has_drained_gets_no_mail_through_a_peer(is_pinn
     if is_pinned:
         engine.pin(CLASS, peer(2), 100.0, 0.0)
     assert engine.pick(RouteQuery(CLASS), 0.0).hop == peer(2)
-    engine.bar_through_peers([host("a")], 0.0)
+    engine.set_drained_hosts([host("a")], 0.0)
     assert isinstance(engine.pick(RouteQuery(CLASS), 0.0), NoHop)
     assert not engine.review_exits([CLASS], (), 0.0)
-    engine.bar_through_peers([], 0.0)
+    engine.set_drained_hosts([], 0.0)
     assert engine.review_exits([CLASS], (), 0.0) == {CLASS: {host("a")}}
     assert engine.pick(RouteQuery(CLASS), 0.0).hop == peer(2)
 

@@ -193,7 +193,7 @@ def test_a_peer_without_headroom_gets_nothing_but_what_it_may_have_already() -> 
     decision = engine.decide(RouteQuery(CLASS), now=0.1)
     assert decision.chosen is None
     assert candidate(decision, peer(2)).reason == "it accepts no more: its disk, its queue or its memory is full"
-    assert engine.decide(RouteQuery(CLASS, in_doubt_at=peer(2)), now=0.1).chosen == peer(2)
+    assert engine.decide(RouteQuery(CLASS, in_doubt_hop=peer(2)), now=0.1).chosen == peer(2)
 
 
 @pytest.mark.parametrize(("permille", "at_once"), [(1000, 2), (600, 2), (500, 1), (100, 1)])
@@ -292,14 +292,14 @@ def test_the_winner_is_named_to_the_losers() -> None:
     assert decision.chosen == host("a")
     assert candidate(decision, host("b")).reason == "another smart host is next in turn"
     assert candidate(decision, peer(2)).reason == "this node can send it itself"
-    doubt = engine.decide(RouteQuery(CLASS, in_doubt_at=host("b")), now=0)
+    doubt = engine.decide(RouteQuery(CLASS, in_doubt_hop=host("b")), now=0)
     assert candidate(doubt, host("a")).reason == "another hop may have the message already"
 
 
 def test_a_message_waits_for_a_hop_in_doubt_that_is_down() -> None:
     engine = build_engine(1, hosts=("a", "b"))
     fail(engine, host("b"))
-    assert engine.decide(RouteQuery(CLASS, in_doubt_at=host("b")), now=0.1).chosen is None
+    assert engine.decide(RouteQuery(CLASS, in_doubt_hop=host("b")), now=0.1).chosen is None
 
 
 def test_a_drained_exit_says_so() -> None:

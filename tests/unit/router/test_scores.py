@@ -8,7 +8,7 @@ from router.reading import About, Reading, Stage, Step
 from router.settings import BACKUP_COST
 from router.waiting import NoHop
 from tests.support.simulation.example_meshes import CLASS, peer
-from tests.unit.router.scored_cluster import DEFERRED, POOR, REPLY_LOST, SOUND, ScoredCluster
+from tests.unit.router.scored_cluster import DEFERRED, HEALTHY, POOR, REPLY_LOST, ScoredCluster
 
 
 def test_a_host_that_has_never_failed_has_full_scores_and_half_of_the_mail():
@@ -21,7 +21,7 @@ def test_a_host_that_has_never_failed_has_full_scores_and_half_of_the_mail():
 def test_an_unreliable_host_gets_one_message_in_25(failure):
     cluster = ScoredCluster()
     cluster.meet(failure)
-    assert cluster.send(100) == {POOR: 4, SOUND: 96}
+    assert cluster.send(100) == {POOR: 4, HEALTHY: 96}
 
 
 def test_a_host_that_was_down_gets_little_mail_at_first():
@@ -38,7 +38,7 @@ def test_a_host_that_was_down_gets_little_mail_at_first():
 def test_urgent_mail_tests_a_poor_host_last():
     cluster = ScoredCluster()
     cluster.meet(DEFERRED)
-    assert cluster.send(40, urgent=True) == {SOUND: 40}
+    assert cluster.send(40, urgent=True) == {HEALTHY: 40}
     assert cluster.send(1) == {POOR: 1}
     assert cluster.send(49, urgent=True)[POOR] == 1
 
@@ -88,7 +88,7 @@ def test_a_node_that_has_sent_nothing_uses_and_shows_what_the_others_have_met():
     cluster.meet(DEFERRED, (1, 2))
     assert cluster.show().reason == "its reliability is only 82%, with the reports of other nodes"
     assert cluster.nodes[0].graph(CLASS, cluster.now)[peer(1).id][POOR.id]["reliability"] == 0.818
-    assert cluster.send(10) == {SOUND: 10}
+    assert cluster.send(10) == {HEALTHY: 10}
 
 
 def test_own_attempts_outweigh_the_reports():
@@ -120,14 +120,14 @@ def test_one_bad_link_does_not_cost_a_host_the_mail_of_other_nodes(cost, count):
 def test_only_much_harm_moves_mail_to_a_costlier_host(failure, one_in, keys, count):
     cluster = ScoredCluster(**{"cost": 10} | keys)
     cluster.meet(failure, one_in=one_in, count=99)
-    assert [host.better for host in cluster.nodes[0].list_yielding(cluster.now)] == [SOUND] * (count < 50)
+    assert [host.better for host in cluster.nodes[0].list_yielding(cluster.now)] == [HEALTHY] * (count < 50)
     assert cluster.send(50)[POOR] == count
 
 
 def test_a_host_does_not_yield_to_one_that_is_no_better():
     cluster = ScoredCluster(cost=10)
     cluster.meet(REPLY_LOST)
-    cluster.meet(REPLY_LOST, hop=SOUND, one_in=8)
+    cluster.meet(REPLY_LOST, hop=HEALTHY, one_in=8)
     assert cluster.send(20) == {POOR: 20}
 
 
@@ -146,8 +146,8 @@ def test_one_outage_moves_no_mail_to_a_costlier_host_afterwards():
 def test_a_harmful_host_takes_late_mail_only_while_the_better_one_is_busy():
     cluster = ScoredCluster(cost=10)
     cluster.meet(REPLY_LOST)
-    assert cluster.send(1, age_s=60) == {SOUND: 1}
-    cluster.nodes[0].begin(SOUND, CLASS, cluster.now, count=20)
+    assert cluster.send(1, age_s=60) == {HEALTHY: 1}
+    cluster.nodes[0].begin(HEALTHY, CLASS, cluster.now, count=20)
     assert isinstance(cluster.nodes[0].pick(RouteQuery(CLASS), cluster.now), NoHop)
     assert cluster.send(1, age_s=4) == {POOR: 1}
 
@@ -155,7 +155,7 @@ def test_a_harmful_host_takes_late_mail_only_while_the_better_one_is_busy():
 def test_a_harmful_host_takes_all_mail_if_it_is_alone():
     cluster = ScoredCluster(cost=10)
     cluster.meet(REPLY_LOST)
-    cluster.nodes[0].drain_hop(SOUND, "by an operator", cluster.now)
+    cluster.nodes[0].drain_hop(HEALTHY, "by an operator", cluster.now)
     assert cluster.nodes[0].list_yielding(cluster.now) == []
     assert cluster.send(20) == {POOR: 20}
 

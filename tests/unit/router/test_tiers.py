@@ -154,7 +154,7 @@ def test_a_steady_line_is_not_late_while_its_last_message_will_leave_in_time():
         waiting += 22
         backlog.note_length(waiting, allowed_s=12, now=second)
         assert not backlog.count_further_tiers(allowed_s=12, now=second)
-        backlog.note_left(count=15)
+        backlog.note_departed(count=15)
         waiting -= 15
     assert backlog.estimate_wait_s(allowed_s=12, now=20) == pytest.approx(10, abs=1)
 
@@ -163,7 +163,7 @@ def test_a_line_forgets_mail_that_was_removed():
     backlog = TrackedBacklog()
     backlog.note_length(count=5, allowed_s=10, now=0)
     backlog.note_length(count=1000, allowed_s=10, now=1)
-    backlog.note_left(count=2)
+    backlog.note_departed(count=2)
     backlog.note_length(count=3, allowed_s=10, now=2)
     assert backlog.estimate_wait_s(allowed_s=10, now=2) == pytest.approx(3.33, abs=0.01)
 

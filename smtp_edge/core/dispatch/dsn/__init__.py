@@ -41,7 +41,7 @@ from email.utils import format_datetime
 
 import structlog
 
-from router.refusals.table import DOUBT_S
+from router.refusals.table import SOFT_BOUNCE_S
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_stuffed
 from smtp_edge.base.smtp.dot_stuffing import unstuff
@@ -136,9 +136,9 @@ def _list_ends_of_doubt(note: RefusalNote) -> list[datetime]:
 
     They divide the second hour after the refusal, in which the retry schedule has a single pause.
     """
-    if note.since is None or not note.reading.may_be_own_fault:
+    if note.since is None or not note.reading.may_be_host_fault:
         return []
-    return [note.since + timedelta(seconds=share * DOUBT_S) for share in (1.25, 1.5, 1.75)]
+    return [note.since + timedelta(seconds=share * SOFT_BOUNCE_S) for share in (1.25, 1.5, 1.75)]
 
 
 def wants_report(recipient: Recipient, action: RecipientAction) -> bool:

@@ -1,11 +1,11 @@
-"""Spares a smart host the repeat of a doubted refusal if other messages answer for it (`router.health.doubt`)."""
+"""Spares a smart host the repeat of a doubted refusal if other messages answer for it (`router.health.unconfirmed`)."""
 
 from __future__ import annotations
 
 from typing import assert_never
 
 from router.decision import Hop
-from router.health.doubt import Repeat
+from router.health.unconfirmed import RetryDecision
 from router.waiting import WaitReason
 from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.core.dispatch.context import Context
@@ -31,16 +31,16 @@ def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreac
     awaits_other_exits = wait.objections and not (wait.refusal and wait.refusal.stay_at)
     if refusal is None or not refusal.reply or awaits_other_exits:
         return None
-    match repeat := context.observer.take_turn(hop, claim.delivery.class_id, refusal):
-        case Repeat.SEND:
+    match repeat := context.observer.decide_retry(hop, claim.delivery.class_id, refusal):
+        case RetryDecision.SEND:
             return None
-        case Repeat.WAIT:
+        case RetryDecision.WAIT:
             age_s = (at - claim.entry.received_at).total_seconds()
             pause_s = context.configuration.reporting.policy.pause_at_age_s(age_s, context.store.entries_count)
             return Blocked(refusal.reply, retry_in_s=pause_s, cause=WaitReason.ATTEMPT_FAILED)
-        case Repeat.AWAIT_CHECKS:
+        case RetryDecision.AWAIT_CHECKS:
             return Blocked(refusal.reply, retry_in_s=CHECKS_WAIT_S, cause=WaitReason.ATTEMPT_FAILED)
-        case Repeat.BOUNCE:
+        case RetryDecision.BOUNCE:
             status = parse_refusal(refusal.reply).status or "5.0.0"
             return Unreachable(f"{hop.name} said: {refusal.reply}", for_good=True, status=status)
         case _:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from router.decision import MX
 from router.reading import About, Reading
 from router.refusals.objections import Objection
-from router.refusals.table import OtherMail
+from router.refusals.table import ExitEvidence
 from router.refusals.treatment import Exits, RefusedMessage
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import build_refusal, mark_reply
@@ -38,8 +38,8 @@ class RoutedExits(Exits):
     def list_working(self) -> set[str]:
         return self.context.observer.list_open_exits(self.attempt.waiting)
 
-    def allow_move(self) -> bool:
-        return self.context.observer.allow_move(self.attempt.waiting, self.attempt.hop)
+    def try_spend_failover_budget(self) -> bool:
+        return self.context.observer.try_spend_failover_budget(self.attempt.waiting, self.attempt.hop)
 
 
 def describe_refused(context: Context, attempt: Attempt, *, observed: bool = False) -> RefusedMessage:
@@ -80,13 +80,13 @@ def find_content_mark(attempt: Attempt) -> str:
     return note.content_mark
 
 
-def _weigh(context: Context, attempt: Attempt, reading: Reading) -> OtherMail:
+def _weigh(context: Context, attempt: Attempt, reading: Reading) -> ExitEvidence:
     """Return what other mail shows about a negative reply. At MX hosts, only the age of the refusal counts."""
     claim = attempt.waiting.claim
     hop = attempt.hop
     if hop.kind is MX:
         note = claim.delivery.wait.refusal
         since = note.since if note is not None and hop.id in note.refused_by else None
-        return OtherMail(age_s=(context.clock() - since).total_seconds() if since is not None else 0.0)
+        return ExitEvidence(age_s=(context.clock() - since).total_seconds() if since is not None else 0.0)
     refusal = attempt.refusal or build_refusal(claim, hop.id, reading, "", context.now(), context.clock())
-    return context.observer.weigh(hop, claim.delivery.class_id, replace(refusal, reading=reading))
+    return context.observer.gather_evidence(hop, claim.delivery.class_id, replace(refusal, reading=reading))

@@ -21,7 +21,7 @@ def make_late(mesh, delay_s=6, **keys_of_spare):
     mesh.canary(interval_s=3, timeout_s=4)
     mesh.deliver_late("main", delay_s, at=5)
     engine = mesh.run(1).relays["r"].engine
-    assert mesh.run_until(lambda: MAIN in engine.arrivals.late, 60)
+    assert mesh.run_until(lambda: MAIN in engine.deliverability.late, 60)
     return mesh.relays["r"]
 
 

@@ -71,7 +71,7 @@ def test_a_starting_node_ignores_an_old_report_of_a_paused_account(mesh):
 
 
 def test_the_suspension_for_a_domain_outlasts_a_quiet_time(mesh, monkeypatch):
-    monkeypatch.setattr(suspensions, "WATCH_S", 20)
+    monkeypatch.setattr(suspensions, "PER_MESSAGE_S", 20)
     mesh.host("main", replies=[HostReply("554 5.7.1 Relay access denied", recipient="*@big.test")])
     mesh.host("second", cost=10)
     mesh.relay("a", ["main", "second"])

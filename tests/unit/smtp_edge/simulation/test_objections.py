@@ -90,7 +90,7 @@ def test_nothing_bounces_while_both_providers_refuse_everything():
 
 @pytest.mark.parametrize(("cost", "bounced"), [(0, 0), (10, 1)])
 def test_only_the_wait_for_a_costlier_provider_ends_early(cost, bounced, monkeypatch):
-    monkeypatch.setattr("router.refusals.objections.WAIT_MAX_S", 50)
+    monkeypatch.setattr("router.refusals.objections.COSTLIER_WAIT_MAX_S", 50)
     with open_mesh() as mesh:
         build(mesh, first=FORM, cost=cost)
         mesh.kill("second")

@@ -33,7 +33,7 @@ def test_mail_at_a_dead_end_goes_back_the_way_it_came(mesh: Mesh) -> None:
 def test_a_router_that_never_sends_mail_back_is_noticed(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     lead_into_a_dead_end(mesh)
     assert mesh.run_until(lambda: mesh.taken("a", "b") == 1, 2)
-    monkeypatch.setattr(PeerChooser, "select_ways", lambda *_: ((), "never"))
+    monkeypatch.setattr(PeerChooser, "select_paths", lambda *_: ((), "never"))
     with pytest.raises(InvariantError, match=r"a-1 for ann@example.org is \w+ at b, .* the idle host near") as raised:
         watch(mesh)
     assert raised.value.invariant == "stranded"
@@ -55,7 +55,7 @@ def lead_into_a_dead_end(mesh: Mesh) -> None:
 def test_an_idle_exit_breaks_the_invariant_although_another_is_busy(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PeerChooser, "select_ways", lambda *_: ((), "never"))
+    monkeypatch.setattr(PeerChooser, "select_paths", lambda *_: ((), "never"))
     mesh.host("busy", capacity_mps=1)
     mesh.host("idle")
     mesh.relay("a", exits=["busy"])

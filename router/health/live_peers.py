@@ -17,17 +17,17 @@ OWN_MACHINE = ""
 """The name of this node's machine. Its other workers share this node's links."""
 
 
-class Witness(NamedTuple):
+class LivePeer(NamedTuple):
     node: NodeRecord
     machine: str
 
 
-def is_witness(node: NodeRecord, snapshot: Snapshot) -> bool:
+def is_live_peer(node: NodeRecord, snapshot: Snapshot) -> bool:
     return not node.info.left and node.node_id not in snapshot.away
 
 
-def list_witnesses(node_id: str, others: Iterable[NodeRecord], snapshot: Snapshot) -> list[Witness]:
+def list_live_peers(node_id: str, others: Iterable[NodeRecord], snapshot: Snapshot) -> list[LivePeer]:
     """Return those of the `others` whose reports count for the node `node_id`, each with its machine."""
     own = next((name_machine(node) for node in snapshot.nodes if node.node_id == node_id), None)
-    present = (node for node in others if is_witness(node, snapshot))
-    return [Witness(node, OWN_MACHINE if name_machine(node) == own else name_machine(node)) for node in present]
+    present = (node for node in others if is_live_peer(node, snapshot))
+    return [LivePeer(node, OWN_MACHINE if name_machine(node) == own else name_machine(node)) for node in present]

@@ -1,6 +1,6 @@
 """Lists the ways out of one message: pairs of a first hop and an exit, each with the gate's bars.
 
-Whoever asks whether a message has another way out calls `list_ways`, so that no message is kept for a way which the
+Whoever asks whether a message has another way out calls `list_paths`, so that no message is kept for a way which the
 choice would not take. A way is allowed by one of these rules:
 
     NEXT_IN_TURN     it is a link of this node to an exit, or to a hop that was named for the message
@@ -18,99 +18,105 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from router.choice import gate
-from router.choice.bars import Bar, Reason
-from router.choice.case import Case
 from router.choice.class_view import ClassView
-from router.choice.tier import Tier, Way
+from router.choice.context import RoutingContext
+from router.choice.exclusions import Exclusion, ExclusionReason
+from router.choice.tier import ExitPath, Tier
 from router.decision import CandidateVerdict, Hop, HopKind, Rule
 from router.links.measured_link import MeasuredLink
 from router.reading import About
 
-OPINIONS_MAX = 3
+SECOND_OPINION_NODES_MAX = 3
 """Most nodes that offer a refused message to the same exit. If it refuses so many, the message itself is the cause."""
-OWN = (Rule.NEXT_IN_TURN,)
-AT_ONCE = (Rule.NEXT_IN_TURN, Rule.STEP_BACK, Rule.DETOUR)
+LOCAL_RULES = (Rule.NEXT_IN_TURN,)
+IMMEDIATE_RULES = (Rule.NEXT_IN_TURN, Rule.STEP_BACK, Rule.DETOUR)
 """The rules for all ways that a message can take now, if it has no better one. They include the shortest paths."""
-FROM_HANG = (*AT_ONCE, Rule.OVERDUE)
+TIMEOUT_RULES = (*IMMEDIATE_RULES, Rule.OVERDUE)
 """The rules for leaving a hop that hangs. Its mail is not deferred, so no retry lets it repeat a transfer."""
-REFUSED = Reason("it has refused this message", CandidateVerdict.REFUSING, at_every_node=True)
+REFUSED = ExclusionReason("it has refused this message", CandidateVerdict.REFUSING, at_every_node=True)
 """This closes the paths to an exit. This node's own link to it opens again when the message's back-off ends."""
 
 
-def list_ways(case: Case, rules: Iterable[Rule] = AT_ONCE, tiers: Sequence[Tier] | None = None) -> Iterator[Way]:
+def list_paths(
+    context: RoutingContext, rules: Iterable[Rule] = IMMEDIATE_RULES, tiers: Sequence[Tier] | None = None
+) -> Iterator[ExitPath]:
     """Yield a message's ways out of the cluster: each is a first hop and an exit, with what bars the message there.
 
     `rules` selects the kinds of way, of which `NEXT_IN_TURN` means this node's own links. Paths through peers lead to
     `tiers`, by default to all.
     """
-    query = case.query
+    query = context.query
     for rule in rules:
         if rule is Rule.NEXT_IN_TURN:
-            yield from (find_own_way(case, link) for link in _list_own_links(case))
-        elif _may_use(rule, case):
+            yield from (build_local_path(context, link) for link in _list_own_links(context))
+        elif _may_use(rule, context):
             # An exit that refuses this node's IP address may accept the message from another node.
             has_other_address = rule is Rule.SECOND_OPINION and query.about is About.ADDRESS
-            for tier in case.view.tiers if tiers is None else tiers:
-                for way in tier.list_ways(rule, query.trace):
-                    yield _add_bars(case, way, judges_exit=not has_other_address)
+            for tier in context.view.tiers if tiers is None else tiers:
+                for path in tier.list_exit_paths(rule, query.trace):
+                    yield _add_exclusions(context, path, judges_exit=not has_other_address)
 
 
-def find_own_way(case: Case, link: MeasuredLink) -> Way:
+def build_local_path(context: RoutingContext, link: MeasuredLink) -> ExitPath:
     """Return the way that consists of one link of this node."""
-    return _add_bars(case, Way(link, link.hop), judges_exit=False)
+    return _add_exclusions(context, ExitPath(link, link.hop), judges_exit=False)
 
 
-def may_wait_for(case: Case, link: MeasuredLink) -> bool:
+def may_wait_for(context: RoutingContext, link: MeasuredLink) -> bool:
     """Return True if a message may use a link of this node, now or in a moment."""
-    return find_own_way(case, link).is_open() if case.bars else link.in_service
+    return build_local_path(context, link).is_open() if context.exclusions else link.in_service
 
 
-def list_refusing(case: Case) -> tuple[str, ...]:
+def list_refusing(context: RoutingContext) -> tuple[str, ...]:
     """Return the names of the smart hosts that refuse a message or ignore its domain, whichever node offers it.
 
-    `case.futile` also has exits that hang for all mail or lack quota, which do not count. Nor does a refusal of this
-    node's IP address.
+    `context.excluded_everywhere` also has exits that hang for all mail or lack quota, which do not count. Nor does a
+    refusal of this node's IP address.
     """
-    if not case.futile:
+    if not context.excluded_everywhere:
         return ()
-    hops = {hop for hop in case.futile if case.is_barred(hop, *gate.OF_REFUSALS, gate.DOMAIN_HANGS)}
-    if case.query.about is not About.ADDRESS:
-        hops.update(case.query.refused_by)
+    hops = {
+        hop for hop in context.excluded_everywhere if context.is_excluded(hop, *gate.REFUSAL_REASONS, gate.DOMAIN_HANGS)
+    }
+    if context.query.about is not About.ADDRESS:
+        hops.update(context.query.refused_by)
     return tuple(sorted(hop.name for hop in hops if hop.kind is HopKind.SMART_HOST))
 
 
 def list_route_exits(view: ClassView) -> set[Hop]:
     """Return the exits that the configuration gives some mail, whether or not a way leads to them now."""
-    return set(map(Hop.parse, view.destination.exits)).difference(view.list_barred(gate.POLICY))
+    return set(map(Hop.parse, view.destination.exits)).difference(view.list_excluded(gate.POLICY))
 
 
-def _list_own_links(case: Case) -> Sequence[MeasuredLink]:
-    exits = () if case.query.peers_only else case.view.exits
-    return (*exits, *case.view.peers) if case.view.named else exits
+def _list_own_links(context: RoutingContext) -> Sequence[MeasuredLink]:
+    exits = () if context.query.peers_only else context.view.exits
+    return (*exits, *context.view.peers) if context.view.named else exits
 
 
-def _may_use(rule: Rule, case: Case) -> bool:
-    if rule is Rule.OVERDUE and not (case.query.overdue and case.query.trace):
+def _may_use(rule: Rule, context: RoutingContext) -> bool:
+    if rule is Rule.OVERDUE and not (context.query.overdue and context.query.trace):
         return False
-    has_all_opinions = rule is Rule.SECOND_OPINION and len(case.query.trace) + 1 >= OPINIONS_MAX
-    return case.may_transfer and not has_all_opinions
+    has_all_opinions = rule is Rule.SECOND_OPINION and len(context.query.trace) + 1 >= SECOND_OPINION_NODES_MAX
+    return context.may_transfer and not has_all_opinions
 
 
-def _add_bars(case: Case, way: Way, *, judges_exit: bool) -> Way:
+def _add_exclusions(context: RoutingContext, path: ExitPath, *, judges_exit: bool) -> ExitPath:
     """Return a way (a first hop and an exit) with the reasons, or bars, that keep a message from taking it.
 
     With `judges_exit`, the exit's bars that hold at every node are included, and so is its refusal of the message.
     """
-    query = case.query
-    if not (case.bars or query.refused_by):
-        return way
-    hop = way.link.hop
-    bars = list(case.bars.get(hop, ()))
+    query = context.query
+    if not (context.exclusions or query.refused_by):
+        return path
+    hop = path.link.hop
+    exclusions = list(context.exclusions.get(hop, ()))
     # A refusal closes the first hop only while the message is backing off from it.
     is_refused = hop in query.refused_by and hop in query.avoid
     if judges_exit:
-        bars += [bar for bar in case.bars.get(way.exit, ()) if bar.reason.at_every_node]
-        is_refused |= way.exit in query.refused_by
+        exclusions += [
+            exclusion for exclusion in context.exclusions.get(path.exit, ()) if exclusion.reason.at_every_node
+        ]
+        is_refused |= path.exit in query.refused_by
     if is_refused:
-        bars.append(Bar(REFUSED))
-    return Way(way.link, way.exit, way.length, tuple(bars))
+        exclusions.append(Exclusion(REFUSED))
+    return ExitPath(path.link, path.exit, path.length, tuple(exclusions))

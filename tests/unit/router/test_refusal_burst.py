@@ -1,7 +1,7 @@
 """When a second refusal in unknown words is believed."""
 
-from router.health.doubt import Repeat
 from router.health.streaks import ExitRecord, Refusal
+from router.health.unconfirmed import RetryDecision
 from router.reading import About, Reading, Stage
 from router.refusals.table import Treatment, decide
 
@@ -17,7 +17,7 @@ def build_refusal(number, first_at, now):
 def bounces(record, number, now, first_at=0.0):
     refusal = build_refusal(number, first_at, now)
     record.note_refused(refusal, now)
-    return decide(UNKNOWN, record.weigh(refusal, now), alternative=False) is Treatment.BOUNCE
+    return decide(UNKNOWN, record.gather_evidence(refusal, now), alternative=False) is Treatment.BOUNCE
 
 
 def refuse_batch(count):
@@ -48,7 +48,7 @@ def test_nothing_bounces_while_the_host_takes_refused_mail_now_and_then():
     record = refuse_batch(40)
     for now in range(600, 20_000, 600):
         if now % 3000 == 0:
-            record.crowd.refute(now - 2)
+            record.burst.refute(now - 2)
         assert not bounces_after_other_mail(record, now)
 
 
@@ -66,7 +66,7 @@ def test_a_batch_is_repeated_once_and_then_paced():
     sent = []
     for now in (10, 20):
         for number in range(5):
-            if record.take_turn(build_refusal(number, 0, now), now) is Repeat.SEND:
+            if record.decide_retry(build_refusal(number, 0, now), now) is RetryDecision.SEND:
                 sent.append(number)
                 bounces(record, number, now)
     assert sent == [0, 1, 2, 3, 4, 0]

@@ -7,9 +7,9 @@ import pytest
 from gossip.linkstate import ClassRefusal, RefusalCounts, Urgency
 from gossip.protocol.advertised import urgency_of
 from gossip.wire.payloads import check_link
+from router.health.live_peers import LivePeer
 from router.health.streaks import Refusal
-from router.health.suspensions import Addressing, Suspensions
-from router.health.witnesses import Witness
+from router.health.suspensions import EnvelopeKey, Suspensions
 from router.reading import About, Reading, Stage
 from tests.support.simulation.example_meshes import host, link, record
 
@@ -27,18 +27,18 @@ def refuse(node, count, now, reading=ACCOUNT):
 
 
 def accept_code(node, now):
-    assert node.watches(MAIN, "codes")
-    node.note_accepted(MAIN, "codes", Addressing("login@example.org"), now, now)
+    assert node.tracks_acceptances(MAIN, "codes")
+    node.note_accepted(MAIN, "codes", EnvelopeKey("login@example.org"), now, now)
 
 
 def doubts_code(node, now, reading=ACCOUNT):
-    return node.weigh(MAIN, "codes", build_refusal(99, now, reading), now).is_one_of_many
+    return node.gather_evidence(MAIN, "codes", build_refusal(99, now, reading), now).is_in_burst
 
 
 def tell(node, other, now):
     node.on_timer(now)
-    (advertised,) = node.crowds.advertise((link(MAIN),))
-    other.merge_reports([Witness(record(1, [check_link(advertised)]), "a")], lambda _: True, now)
+    (advertised,) = node.bursts.advertise((link(MAIN),))
+    other.merge_reports([LivePeer(record(1, [check_link(advertised)]), "a")], lambda _: True, now)
     return advertised.refusal_counts
 
 
@@ -96,13 +96,13 @@ def test_a_suspension_does_not_wait_behind_the_counts_of_its_refusals():
     assert urgency_of([link(MAIN)], [suspended]) is Urgency.WITHDRAW
 
 
-@pytest.mark.parametrize(("earlier_s", "is_alone"), [(5, False), (20, True)])
-def test_a_typo_has_company_only_while_another_refusal_awaits_its_retry(earlier_s, is_alone):
+@pytest.mark.parametrize(("earlier_s", "is_isolated"), [(5, False), (20, True)])
+def test_a_typo_has_company_only_while_another_refusal_awaits_its_retry(earlier_s, is_isolated):
     node = Suspensions()
     refuse(node, 1, 100 - earlier_s)
     accept_code(node, 99)
     refuse(node, 1, 100)
-    assert node.weigh(MAIN, "letters", build_refusal(0, 100), 110).is_alone is is_alone
+    assert node.gather_evidence(MAIN, "letters", build_refusal(0, 100), 110).is_isolated is is_isolated
 
 
 def test_a_node_that_starts_later_learns_only_of_the_last_hour():

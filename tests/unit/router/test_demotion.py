@@ -6,7 +6,7 @@ import pytest
 
 from router.decision import ExitHop, RouteQuery
 from router.engine import RoutingEngine
-from router.health.arrivals import Punctuality, Timing
+from router.health.deliverability import CanaryResult, Punctuality
 from router.policy import RouteRule, RouteTable
 from router.settings import RouterSettings
 from router.terms import Terms
@@ -26,8 +26,10 @@ def build(states, **settings):
         rng=random.Random(1),
         now=0.0,
     )
-    engine.set_timings([Timing(hop, Punctuality(it)) for hop, it in hops.items() if it in set(Punctuality)], NOW)
-    engine.set_listed([hop for hop, state in hops.items() if state == "listed"], NOW)
+    engine.set_canary_results(
+        [CanaryResult(hop, Punctuality(it)) for hop, it in hops.items() if it in set(Punctuality)], NOW
+    )
+    engine.set_blocklisted([hop for hop, state in hops.items() if state == "listed"], NOW)
     return engine
 
 
@@ -67,6 +69,8 @@ def test_a_message_waits_for_the_busy_better_host_only_for_a_while(state, wait_s
 
 def test_mail_that_a_peer_has_given_up_waiting_with_is_not_sent_back():
     engine = with_peers(record(2, [link(host("b")), link(peer(1))]), via=("a", "b"))
-    engine.set_timings([Timing(host("a"), Punctuality.LATE), Timing(host("b"), Punctuality.PUNCTUAL)], 1.0)
+    engine.set_canary_results(
+        [CanaryResult(host("a"), Punctuality.LATE), CanaryResult(host("b"), Punctuality.PUNCTUAL)], 1.0
+    )
     assert engine.decide(RouteQuery("default"), 1.0).chosen == peer(2)
     assert engine.decide(RouteQuery("default", trace=(node_id(2),), age_s=11), 1.0).chosen == host("a")

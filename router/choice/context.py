@@ -1,11 +1,11 @@
-"""Defines the `Case` of one message that is being routed, and the `Choice` in which routing ends."""
+"""Defines the `RoutingContext` of one message that is being routed, and the `Choice` in which routing ends."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from router.choice.bars import Bar, Chooser, Reason
 from router.choice.class_view import ClassView
+from router.choice.exclusions import Exclusion, ExclusionReason, RoutingMode
 from router.choice.tier import Tier
 from router.decision import Hop, RouteQuery, Rule
 from router.links.measured_link import MeasuredLink
@@ -29,28 +29,28 @@ Choice = Selected | NoHop
 
 
 @dataclass(slots=True)
-class Case:
+class RoutingContext:
     """One message at the time `now`, with the hops of its class and what routing has found out about them so far."""
 
     query: RouteQuery
     view: ClassView
-    chooser: Chooser
+    mode: RoutingMode
     now: float
     is_dry_run: bool
     """True if the choice is only shown, so that no look-up may begin and no domain may be queued for it."""
 
     # -- the hops that the message may not use --
-    bars: dict[Hop, list[Bar]] = field(default_factory=dict)
-    """What the detectors have found. `gate.check` has the whole answer about a hop, and `ways` that about a path."""
-    futile: tuple[Hop, ...] = ()
+    exclusions: dict[Hop, list[Exclusion]] = field(default_factory=dict)
+    """What the detectors have found. `gate.check` has the whole answer for a hop, and `exit_paths` for a path."""
+    excluded_everywhere: tuple[Hop, ...] = ()
     """The exits to which it is of no use to send the message through another node."""
     may_transfer: bool = True
     """False if the message has made all the transfers between nodes that it may."""
     is_sent_to_backup: bool = False
     """True if the previous node has found no regular exit for the message, and has sent it here for a backup."""
-    is_exit_at_fault: bool = False
+    exit_refuses_other_mail: bool = False
     """True if the exit that has refused the message refuses other mail too, so that the message may go elsewhere."""
-    tested: tuple[Hop, ...] = ()
+    hosts_to_test: tuple[Hop, ...] = ()
     """The hosts with poor scores that the message takes first in their tiers, to show whether they have recovered."""
 
     # -- the hops that the message could have used, had they not been busy --
@@ -69,9 +69,9 @@ class Case:
         return self.awaits_tier or self.awaits_gossip
 
     @property
-    def is_free(self) -> bool:
+    def is_unconstrained(self) -> bool:
         """Whether the router may choose any exit or path of the class."""
-        return self.chooser is Chooser.ROUTER
+        return self.mode is RoutingMode.ROUTER
 
     @property
     def must_hand_over(self) -> bool:
@@ -85,25 +85,32 @@ class Case:
             return []
         return [link for tier in self.tried_tiers for link in tier.exits if link.in_service]
 
-    def has_bar(self, reason: Reason) -> bool:
+    def has_exclusion(self, reason: ExclusionReason) -> bool:
         """Return True if the message is kept from any hop for this reason."""
-        return any(self.is_barred(hop, reason) for hop in self.bars)
+        return any(self.is_excluded(hop, reason) for hop in self.exclusions)
 
-    def is_barred(self, hop: Hop, *reasons: Reason) -> bool:
+    def is_excluded(self, hop: Hop, *reasons: ExclusionReason) -> bool:
         """Return True if the message has a bar at a hop for one of these reasons."""
-        return hop in self.bars and any(bar.reason in reasons for bar in self.bars[hop])
+        return hop in self.exclusions and any(exclusion.reason in reasons for exclusion in self.exclusions[hop])
 
-    def add_bar(self, hop: Hop, bar: Bar) -> None:
+    def add_exclusion(self, hop: Hop, exclusion: Exclusion) -> None:
         """Keep the message from a hop, and also from the paths to it if the bar holds at every node."""
-        self.bars.setdefault(hop, []).append(bar)
-        if bar.reason.at_every_node:
-            self.futile += (hop,)
+        self.exclusions.setdefault(hop, []).append(exclusion)
+        if exclusion.reason.at_every_node:
+            self.excluded_everywhere += (hop,)
 
-    def copy_without(self, *reasons: Reason) -> Case:
+    def copy_without(self, *reasons: ExclusionReason) -> RoutingContext:
         """Return the case as it was before any tier was tried, without the bars for these reasons."""
-        copy = replace(self, bars={}, futile=self.query.refused_by, tried_tiers=[], busy_peers=[], awaits_tier=False)
-        for hop, bars in self.bars.items():
-            for bar in bars:
-                if bar.reason not in reasons:
-                    copy.add_bar(hop, bar)
+        copy = replace(
+            self,
+            exclusions={},
+            excluded_everywhere=self.query.refused_by,
+            tried_tiers=[],
+            busy_peers=[],
+            awaits_tier=False,
+        )
+        for hop, exclusions in self.exclusions.items():
+            for exclusion in exclusions:
+                if exclusion.reason not in reasons:
+                    copy.add_exclusion(hop, exclusion)
         return copy

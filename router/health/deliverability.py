@@ -1,6 +1,6 @@
 """Holds what canaries and providers' reports say about the mail that smart hosts have accepted.
 
-SMTP shows none of this, so the router is told. `router.choice.giving_way` acts on it.
+SMTP shows none of this, so the router is told. `router.choice.demotion` acts on it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Punctuality(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
+class CanaryResult:
     """What the canaries of one smart host show."""
 
     hop: Hop
@@ -33,24 +33,24 @@ class Timing:
 
 
 @dataclass(slots=True)
-class Arrivals:
+class Deliverability:
     """What one node knows about the arrival of mail."""
 
-    timings: Mapping[Hop, Timing] = field(default_factory=dict)
+    canary_results: Mapping[Hop, CanaryResult] = field(default_factory=dict)
     late: frozenset[Hop] = frozenset()
-    listed: frozenset[Hop] = frozenset()
+    blocklisted: frozenset[Hop] = frozenset()
     """The hosts whose sending addresses are on a blocklist."""
 
-    def set_timings(self, timings: tuple[Timing, ...]) -> bool:
+    def set_canary_results(self, canary_results: tuple[CanaryResult, ...]) -> bool:
         """Replace the timings, and return True if the punctuality of any host has changed."""
-        before = {hop: timing.punctuality for hop, timing in self.timings.items()}
-        self.timings = {timing.hop: timing for timing in timings}
-        self.late = frozenset(timing.hop for timing in timings if timing.punctuality is Punctuality.LATE)
-        return before != {timing.hop: timing.punctuality for timing in timings}
+        before = {hop: result.punctuality for hop, result in self.canary_results.items()}
+        self.canary_results = {result.hop: result for result in canary_results}
+        self.late = frozenset(result.hop for result in canary_results if result.punctuality is Punctuality.LATE)
+        return before != {result.hop: result.punctuality for result in canary_results}
 
     def get_punctuality(self, hop: Hop) -> Punctuality | None:
         """Return None for a hop that gets no canaries."""
-        return self.timings[hop].punctuality if hop in self.timings else None
+        return self.canary_results[hop].punctuality if hop in self.canary_results else None
 
     def get_arrival_s(self, hop: Hop) -> float | None:
-        return self.timings[hop].arrival_s if hop in self.timings else None
+        return self.canary_results[hop].arrival_s if hop in self.canary_results else None

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from router.decision import Closure, RouteQuery
-from router.health.streaks import name_sender
+from router.decision import RefusalHint, RouteQuery
+from router.health.streaks import build_sender_key
 
 KEPT_S = 10.0
 """How long a report counts. With a higher value, fewer messages make a round trip, and an exit is used again later."""
@@ -19,28 +19,28 @@ REPORTS_MAX = 2000
 """Most reports that are kept. The oldest are forgotten first."""
 
 
-class Hearsay:
+class PeerRefusals:
     """What other nodes have reported with their transfers."""
 
     def __init__(self) -> None:
-        self._until: dict[Closure, float] = {}
+        self._until: dict[RefusalHint, float] = {}
 
-    def record(self, closures: Iterable[Closure], now: float) -> None:
+    def record(self, hints: Iterable[RefusalHint], now: float) -> None:
         """Remember for `KEPT_S` a peer's reports (closures) that exits refuse certain senders or domains."""
-        for closure in closures:
-            self._until.pop(closure, None)
-            self._until[closure] = now + KEPT_S
+        for hint in hints:
+            self._until.pop(hint, None)
+            self._until[hint] = now + KEPT_S
             if len(self._until) > REPORTS_MAX:
                 del self._until[next(iter(self._until))]
 
-    def find(self, hop_ids: Iterable[str], query: RouteQuery, now: float) -> list[Closure]:
+    def find(self, hop_ids: Iterable[str], query: RouteQuery, now: float) -> list[RefusalHint]:
         """Return the current reports that some of these exits refuse the sender or a domain of a message."""
         if not self._until:
             return []
         possible = []
         for hop_id in hop_ids:
-            possible.append(Closure(hop_id, sender=query.sender))
+            possible.append(RefusalHint(hop_id, sender=query.sender))
             if query.sender is not None:
-                possible.append(Closure(hop_id, sender=name_sender(query.sender), is_folded=True))
-            possible += [Closure(hop_id, domain=domain) for domain in query.domains]
-        return [closure for closure in possible if now < self._until.get(closure, -math.inf)]
+                possible.append(RefusalHint(hop_id, sender=build_sender_key(query.sender), is_folded=True))
+            possible += [RefusalHint(hop_id, domain=domain) for domain in query.domains]
+        return [hint for hint in possible if now < self._until.get(hint, -math.inf)]

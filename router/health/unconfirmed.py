@@ -31,7 +31,7 @@ PAUSE_MAX_S = 900.0
 """The longest such pause. With a higher value, a node without new mail notices later that a fault has ended."""
 
 
-class Repeat(enum.Enum):
+class RetryDecision(enum.Enum):
     """What happens to a doubted message whose retry is due."""
 
     SEND = enum.auto()
@@ -43,63 +43,64 @@ class Repeat(enum.Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Doubt:
+class UnconfirmedRefusals:
     """What is known about the refusals that one exit has given with one wording. All times are monotonic seconds."""
 
     pause: Pause = field(default_factory=Pause)
     checks_left: int = 0
     checks_until: float = -math.inf
-    confirmed_at: dict[str, float] = field(default_factory=dict)
+    refused_again: dict[str, float] = field(default_factory=dict)
     """When the exit refused each recipient or message again, although it worked."""
-    believed_until: float = -math.inf
+    confirmed_before: float = -math.inf
     """The refusals from before this time are believed."""
-    refuted_until: float = -math.inf
+    refuted_before: float = -math.inf
     """The refusals from before this time prove nothing, because the exit has accepted one of those messages."""
 
     def begin(self, now: float) -> None:
         """Record that the exit has begun to refuse everything."""
         self.pause = Pause(PAUSE_FIRST_S, now + PAUSE_FIRST_S)
 
-    def take_turn(self, subject: str, first_at: float, now: float, *, exit_works: bool) -> Repeat:
+    def decide_retry(self, refused_key: str, first_at: float, now: float, *, exit_works: bool) -> RetryDecision:
         """Decide whether to resend, keep or bounce a message that an exit refused while it was refusing everything.
 
-        Providers count refusals, so a few retries decide for all messages with the same reply. `subject` is the refused
-        recipient or message id. `exit_works` is True if the exit has accepted mail since the refusal at `first_at`.
+        Providers count refusals, so a few retries decide for all messages with the same reply. `refused_key` is the
+        refused recipient or message id. `exit_works` is True if the exit has accepted mail since the refusal at
+        `first_at`.
         """
-        if first_at <= self.refuted_until:
-            return Repeat.SEND
-        if first_at <= self.confirmed_at.get(subject, self.believed_until):
-            return Repeat.BOUNCE
+        if first_at <= self.refuted_before:
+            return RetryDecision.SEND
+        if first_at <= self.refused_again.get(refused_key, self.confirmed_before):
+            return RetryDecision.BOUNCE
         return self._take_check(now) if exit_works else self._take_test(now)
 
-    def confirm(self, subject: str, accepted_at: float) -> None:
+    def confirm(self, refused_key: str, accepted_at: float) -> None:
         """Record that the exit has refused a message again, after it accepted other mail at `accepted_at`.
 
         After `CHECKS_COUNT` such cases, earlier refusals with the same wording are believed, and their mail bounces.
         """
-        self.confirmed_at[subject] = accepted_at
-        if len(self.confirmed_at) >= CHECKS_COUNT:
-            self.believed_until = min(self.confirmed_at.values())
-            self.confirmed_at.clear()
+        self.refused_again[refused_key] = accepted_at
+        if len(self.refused_again) >= CHECKS_COUNT:
+            self.confirmed_before = min(self.refused_again.values())
+            self.refused_again.clear()
 
     def refute(self, now: float) -> None:
         """Record that the exit has accepted a message which it refused before."""
-        self.refuted_until = now
-        self.confirmed_at.clear()
+        self.refuted_before = now
+        self.refused_again.clear()
 
-    def _take_check(self, now: float) -> Repeat:
+    def _take_check(self, now: float) -> RetryDecision:
         """Let a refused message be resent to check its refusal, unless `CHECKS_COUNT` others have just been resent."""
         if now >= self.checks_until:
             self.checks_left = CHECKS_COUNT
             self.checks_until = now + CHECKS_S
         if not self.checks_left:
-            return Repeat.AWAIT_CHECKS
+            return RetryDecision.AWAIT_CHECKS
         self.checks_left -= 1
-        return Repeat.SEND
+        return RetryDecision.SEND
 
-    def _take_test(self, now: float) -> Repeat:
+    def _take_test(self, now: float) -> RetryDecision:
         """Let one refused message test an exit that accepts nothing, after pauses that double."""
         if not self.pause.is_over(now):
-            return Repeat.WAIT
+            return RetryDecision.WAIT
         self.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
-        return Repeat.SEND
+        return RetryDecision.SEND

@@ -13,7 +13,7 @@ from router.decision import Hop
 
 SENDERS_MAX = 1000
 """Most pairs of an exit and a sender that are remembered. The one that has been idle longest is forgotten first."""
-RENEWING_COUNT = 20
+REFILL_AFTER_COUNT = 20
 """An allowance is renewed when the exit has accepted this many of the sender's messages in a row.
 
 With 1, there would be no limit beside a filter that lets some of the spam pass.
@@ -21,7 +21,7 @@ With 1, there would be no limit beside a filter that lets some of the spam pass.
 
 
 @dataclass(slots=True)
-class Allowance:
+class FailoverBudget:
     """What one sender may still move from one exit."""
 
     left_count: int
@@ -31,43 +31,43 @@ class Allowance:
     """How many of the sender's messages the exit has accepted since the last one wanted to move."""
 
 
-class Allowances:
+class FailoverBudgets:
     """The allowances that are in use, by exit and sender."""
 
     def __init__(self, moved_max: int) -> None:
         self._moved_max = moved_max
-        self._in_use: dict[tuple[Hop, str], Allowance] = {}
+        self._in_use: dict[tuple[Hop, str], FailoverBudget] = {}
 
     def has_room(self, hop: Hop, sender: str) -> bool:
-        return self._in_use.get((hop, fold_sender(sender)), Allowance(self._moved_max)).left_count > 0
+        return self._in_use.get((hop, fold_sender(sender)), FailoverBudget(self._moved_max)).left_count > 0
 
     def spend(self, hop: Hop, sender: str, message: str) -> bool:
         """Count a message that moves to another provider after an unexplained refusal. Return False if it may not.
 
         Such mail may be spam, so each sender has a limited allowance at each exit. A message counts only once.
         """
-        allowance = self._open(hop, sender)
-        allowance.accepted_count = 0
-        if allowance.left_count and message not in allowance.moved:
-            allowance.left_count -= 1
-            allowance.moved.add(message)
-        return message in allowance.moved
+        budget = self._get_or_create(hop, sender)
+        budget.accepted_count = 0
+        if budget.left_count and message not in budget.moved:
+            budget.left_count -= 1
+            budget.moved.add(message)
+        return message in budget.moved
 
     def use_up(self, hop: Hop, sender: str) -> None:
-        self._open(hop, sender).left_count = 0
+        self._get_or_create(hop, sender).left_count = 0
 
     def note_accepted(self, hop: Hop, sender: str) -> None:
         """Count an accepted message. Enough in a row renew the sender's allowance for moving refused mail elsewhere."""
         key = hop, fold_sender(sender)
         if key in self._in_use:
             self._in_use[key].accepted_count += 1
-            if self._in_use[key].accepted_count >= RENEWING_COUNT:
+            if self._in_use[key].accepted_count >= REFILL_AFTER_COUNT:
                 del self._in_use[key]
 
-    def _open(self, hop: Hop, sender: str) -> Allowance:
+    def _get_or_create(self, hop: Hop, sender: str) -> FailoverBudget:
         """Return how much refused mail a sender may still move away from an exit. The table is a bounded LRU cache."""
         key = hop, fold_sender(sender)
-        self._in_use[key] = self._in_use.pop(key, Allowance(self._moved_max))
+        self._in_use[key] = self._in_use.pop(key, FailoverBudget(self._moved_max))
         if len(self._in_use) > SENDERS_MAX:
             del self._in_use[next(iter(self._in_use))]
         return self._in_use[key]

@@ -11,7 +11,7 @@ from router.value import value
 from router.waiting import Obstacle
 
 
-class Chooser(enum.StrEnum):
+class RoutingMode(enum.StrEnum):
     """Who wants a message to use a hop. A chooser only names hops, and the gate says which of them may be used."""
 
     ROUTER = enum.auto()
@@ -26,14 +26,14 @@ class Chooser(enum.StrEnum):
     """A draining node, which passes mail on to its peers before the next attempt is due."""
     PIN = enum.auto()
     """An operator, who has pinned the class to one hop."""
-    DOUBT = enum.auto()
+    IN_DOUBT = enum.auto()
     """A transfer whose reply was lost, and which is repeated at the hop that may have the message."""
     OBJECTION = enum.auto()
     """An exit's objection to the message itself, which keeps the message from all other exits."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Reason:
+class ExclusionReason:
     """One thing that can keep mail from a hop, and what follows from it. `router.choice.gate` lists the reasons."""
 
     words: str
@@ -49,15 +49,15 @@ class Reason:
 
 
 @value
-class Bar:
+class Exclusion:
     """The gate's answer that a message may not use a hop now: why, and until when."""
 
-    reason: Reason
+    reason: ExclusionReason
     detail: str = ""
     """What the words of the reason quote, such as a host's reply."""
     until: float | None = None
     """The monotonic time of the hop's next test, which operators are shown; None if that depends on an event."""
-    is_firm: bool = False
+    is_strict: bool = False
     """True if the bar holds for the last exit of a message, although its reason usually does not."""
     streak: Streak | None = None
     """The streak of refusals for which the exit is suspended, if that is the reason."""
