@@ -1,24 +1,32 @@
-"""The detectors, which find out that a next hop takes no mail or only some, and say when it is tested again.
+"""Detects next hops that take no mail or only some, and says when each is tested again.
 
-They are separate because their tests differ in price and in what they prove:
+A *hop* is a peer or an *exit*: a smart host, or the MX hosts of a domain. A *link* is this node's state for one hop. A
+*class* is the mail of one route, or of one domain in direct delivery. A hop is checked by a *probe*, which is a session
+without mail, or by a *test*, which is a real message.
 
-    detector           finds that                                   is tested by    and ended by
-    breaker            sessions fail                                a probe         several successes
-    stall              no reply arrives for a moment                a probe         any reply
-    hangs              mail stays unanswered                        a message       a timely reply
-    silent_domains     the mail for a domain stays unanswered       a message       any reply
-    deferrals          all mail is deferred                         its retries     an acceptance
-    suspensions        a route, a sender or a domain is refused     new mail        an acceptance
-    deferred_senders   MX hosts defer most mail of a sender         a message       acceptances
-    blocks             mail is accepted, and bounces later          a message       the lack of such reports
-    reliability        a host doubles or hangs a part of its mail   some mail       less harm
+    detector           finds that                                  is checked by   and is cleared by
+    breaker            sessions fail                               a probe         several successes
+    stall              no reply arrives for a moment               a probe         any reply
+    hangs              mail stays unanswered                       a test          a timely reply
+    silent_domains     the mail for a domain stays unanswered      a test          any reply
+    deferrals          all mail is deferred                        its retries     an acceptance
+    suspensions        a route, a sender or a domain is refused    a test          an acceptance
+    deferred_senders   MX hosts defer most mail of a sender        a test          acceptances
+    blocks             mail is accepted, and bounces later         a test          the lack of such reports
+    reliability        a host delays or duplicates some mail       some mail       fewer such failures
 
-`suspensions` judges the `streaks` of refusals, whose repeats `doubt` and `burst` pace. It keeps the `bursts` that nodes
-share, and the `peer_refusals` of transfers. `live_peers` says which other nodes' reports count. No detector knows a
-link: `router.links` feeds them. `deliverability` only keeps what canaries and providers' reports have shown.
+`suspensions` builds on these modules:
 
-A detector has two readers. `router.choice.detectors` turns its state into a `Exclusion`, which keeps one message from
-the hop. `router.links.fault_list` turns it into one of the `faults`, which `evidence` weighs and operators are shown.
-So a new detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a
-`FaultKind`.
+    streaks            counts an exit's consecutive refusals, and decides when they suspend it
+    unconfirmed        holds back bounces that an exit may have caused while it refused all mail
+    refusal_burst      holds back bounces that an account's undeclared quota may have caused
+    refusal_bursts     shares those counts between the nodes
+    peer_refusals      caches the refusals that peers report with their transfers
+
+`live_peers` selects the nodes whose reports count. `deliverability` stores the results of canaries and blocklist
+reports. No detector knows a link: `router.links` passes the results of attempts to them.
+
+A detector has two readers. `router.choice.detectors` turns its state into an `Exclusion`, which keeps one message from
+the hop. `router.links.fault_list` turns it into a `Fault` for operators, whose status `evidence` tracks. So a new
+detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a `FaultKind`.
 """

@@ -15,14 +15,17 @@ from router.decision import Hop
 DIVERTED_COUNT = 40
 """How many messages of the domain take other exits between two tests. With a higher value, the exit returns later."""
 TEST_PAUSE_S = 10.0
-"""The shortest time between two tests by one node."""
+"""The shortest time between two tests by one node. With a lower value, a busy domain loses more mail to a block."""
 LAST_RESORT_DELAY_S = 300.0
-"""Mail waits for failing exits until this long after the last attempt at one, and then takes the blocked exit."""
+"""A blocked exit is used as a last resort only when no mail has been sent to another hop instead for this long.
+
+Until then, mail waits for the other exits to recover, because the blocked one would lose it.
+"""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Block:
-    """An exit whose mail the hosts of a domain refuse."""
+    """A recipient domain that rejects the mail which an exit has accepted and passes on to it."""
 
     hop: Hop
     domain: str
@@ -30,7 +33,7 @@ class Block:
 
 @dataclass(slots=True)
 class _TestSchedule:
-    """The mail of a blocked domain since the last test."""
+    """When one blocked exit was last tested, and how much of the domain's mail has bypassed it since."""
 
     tested_at: float
     diverted_count: int = 0

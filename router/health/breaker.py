@@ -2,7 +2,7 @@
 
     state       means                          leaves by
     UNKNOWN     nothing measured yet           first success: UP; failures as from UP
-    UP          used up to its window          as many failures in a row as are suspicious, or peers' reports: SUSPECT
+    UP          used up to its window          more failures in a row than chance explains, or peers' reports: SUSPECT
     SUSPECT     one transaction at a time      success: UP; more failures in a row: DOWN
     DOWN        not used                       after a pause that doubles, or peers report it up: HALF_OPEN
     REFUSING    not used: it refuses sessions  as DOWN, with longer pauses, the longest after a refused login
@@ -11,9 +11,9 @@
     STANDBY     takes nothing new              `router.choice.standby`: UNKNOWN
 
 A refused connection is DOWN at once. A flapping link is never excluded, only limited to one transaction until it has
-stayed up for a while. The number of suspicious failures in a row depends on the usual loss: otherwise a link that loses
-every sixth connection would be SUSPECT every few seconds, and DOWN every few minutes. The failure of an attempt that
-began before a trial is ignored (an attempt may hang for minutes); a success always counts.
+stayed up for a while. The threshold for failures in a row depends on the usual failure rate: otherwise a link that
+loses every sixth connection would be SUSPECT every few seconds, and DOWN every few minutes. The failure of an attempt
+that began before the last HALF_OPEN is ignored (an attempt may hang for minutes); a success always counts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FAILED = frozenset({HopState.DOWN, HopState.REFUSING})
 """The states of a link that is out of use until its pause is over."""
 IN_SERVICE = frozenset({HopState.UNKNOWN, HopState.UP, HopState.SUSPECT, HopState.HALF_OPEN})
 DISABLED = frozenset({HopState.DRAINING, STANDBY})
-"""The states of a link that is out of use by a decision, which neither attempts nor time can change."""
+"""The states of a link that an operator or the standby rules have taken out of use. No attempt or timer ends them."""
 UNDER_TEST = frozenset({HopState.HALF_OPEN, HopState.SUSPECT})
 """The states of a link that is being tested."""
 SESSION_REFUSED = frozenset({OutcomeKind.HOP_TEMPFAIL, OutcomeKind.LOGIN_REFUSED})
@@ -46,16 +46,19 @@ REFUSED_MIN = 3
 Fewer refusals may only mean that this node has too many connections there.
 """
 RECENT_SUCCESS_S = 1.0
-"""An exit that has accepted mail within this time does not refuse everybody. With a higher value, that shows later."""
+"""An exit that has accepted mail within this time does not count as refusing. With more, REFUSING begins later."""
 SUSPECT_CHANCE = 1e-3
 """A link becomes suspect when `usual_failure_rate ** failures` is at most this. With more, that happens sooner.
 
-At the loss of 0.1 that is assumed for a new hop, it takes 3 failures in a row.
+At the failure rate of 0.1 that is assumed for a new hop, it takes 3 failures in a row.
 """
 DOWN_CHANCE = 1e-5
 """The same bound for a link to be down. A new hop reaches it after 5 failures in a row."""
 THRESHOLD_FACTOR_MAX = 3
-"""However often a link fails, it needs at most this multiple of the configured failures to be suspect or down."""
+"""A high usual failure rate raises the thresholds for SUSPECT and DOWN to at most this multiple of their settings.
+
+Without this bound, a link on which nearly all attempts fail would never be taken out of use.
+"""
 FLAP_OUTAGES = 3
 """A link flaps after this many outages, and then gets one transaction at a time.
 
@@ -83,13 +86,13 @@ class Breaker:
     usual_failure_rate: float = 0.0
     """The share of attempts that normally fail on this link, as measured before the current run of failures."""
     successes: int = 0
-    """The attempts and probes that have succeeded since the current trial began."""
+    """The attempts and probes that have succeeded since the link last became half-open."""
     pause: Pause = field(default_factory=Pause)
     """The wait until a link that is out of use is retried."""
     failed_since: float = 0.0
     """When the link went out of use. Failed retries do not change this time."""
     failed_at: float = 0.0
-    """When the link went out of use, or when the last retry began that has failed. It is only shown."""
+    """When the link went out of use, or the start of its last failed retry. It is only for display."""
     failed_as: HopState = HopState.DOWN
     """The state in which the link was last out of use: DOWN or REFUSING."""
     fault: str = ""
@@ -114,6 +117,11 @@ class Breaker:
     def retry_at(self) -> float | None:
         """When the link is next retried, if it is down or refuses sessions; otherwise None."""
         return self.pause.until if self.state in FAILED else None
+
+    @property
+    def is_delegated(self) -> bool:
+        """Whether the link is on standby because other members send its mail, and not because the host is down."""
+        return self.state is STANDBY and not self.fault
 
     def record(
         self, kind: OutcomeKind, reason: str, now: float, *, began: float | None = None, message: str = ""
@@ -157,7 +165,7 @@ class Breaker:
     def drain(self, reason: str, now: float) -> str | None:
         """Take the link out of use on the operator's order. Transactions in flight continue."""
         if self.state is STANDBY:
-            self.fault = ""  # another member has reported it, and only a link on standby follows such reports
+            self.fault = ""  # the fault was another member's report, and nothing would clear it after the standby
         return None if self.state is HopState.DRAINING else self._enter(HopState.DRAINING, reason)
 
     def undrain(self, reason: str, now: float) -> str | None:
@@ -240,7 +248,7 @@ class Breaker:
                 return None
 
     def _count_half_open_success(self, now: float) -> str | None:
-        """Count a success of a link on trial. After `trial_successes` of them, the link is up."""
+        """Count a success of a half-open link. After `trial_successes` of them, the link is up."""
         self.successes += 1
         if self.successes < self.settings.trial_successes:
             return None
@@ -277,7 +285,7 @@ class Breaker:
         return self._take_out(state, reason, now, settings.refused_first_s, settings.refused_max_s)
 
     def _is_unlikely(self, least: int, chance: float) -> bool:
-        """Return True if at least `least` attempts have failed in a row, and the usual loss does not explain that."""
+        """Return True for at least `least` failures in a row, which the usual failure rate cannot explain."""
         failures = self.failures
         return failures >= least and (
             self.usual_failure_rate**failures <= chance or failures >= THRESHOLD_FACTOR_MAX * least

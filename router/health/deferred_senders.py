@@ -1,6 +1,6 @@
 """Paces a sender most of whose mail a domain's MX hosts defer, as Gmail does with mail that lacks SPF or DKIM.
 
-Such a 4yz reply is about its message, so other senders are not slowed down. The sender's own mail, new or repeated,
+Such a 4yz reply is about its message, so other senders are not slowed down. The sender's own mail, new or retried,
 goes one message after each pause, because receivers count such attempts against the node's address.
 """
 
@@ -15,10 +15,11 @@ from router.pause import Pause
 from router.reading import About, Reading
 
 DEFERRED_MIN = 5
-"""A sender is paced from this many deferred messages on. With fewer, a few bad letters would delay its other mail."""
+"""A sender is paced from this many deferred messages on. With fewer, a few bad messages would delay its other mail."""
 MESSAGES_MAX = 16
 """A sender is judged by this many of its latest messages."""
 PAUSE_FIRST_S = 1.0
+"""The first pause between two messages of a paced sender. It doubles until one of them is accepted."""
 PAUSE_MAX_S = 10.0
 """The longest pause between two messages. With a higher value, the sender's good mail waits longer."""
 KEPT_S = 2 * 3600.0
@@ -40,6 +41,7 @@ class DeferredSender:
 
     @property
     def is_paced(self) -> bool:
+        """Whether at least `DEFERRED_MIN` of the sender's latest messages were deferred, and more than half of them."""
         count = sum(self.is_deferred.values())
         return count >= DEFERRED_MIN and 2 * count > len(self.is_deferred)
 
@@ -79,7 +81,7 @@ class DeferredSenders:
             paced.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
 
     def note_deferred(self, hop: Hop, sender: str, message: str, reply: str, now: float, *, is_repeat: bool) -> None:
-        """Count a deferral. A repeat counts only while none of the sender's latest mail has been accepted."""
+        """Count a deferral. That of a retry counts only while none of the sender's latest mail has been accepted."""
         record = self._senders.setdefault((hop.id, build_sender_key(sender)), DeferredSender(sender))
         record.reply = reply
         record.deferred_at = now

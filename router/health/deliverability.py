@@ -1,6 +1,6 @@
 """Holds what canaries and providers' reports say about the mail that smart hosts have accepted.
 
-SMTP shows none of this, so the router is told. `router.choice.demotion` acts on it.
+SMTP replies show none of this, so the node passes it in. `router.choice.demotion` ranks the affected hosts lower.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class CanaryResult:
 
 @dataclass(slots=True)
 class Deliverability:
-    """What one node knows about the arrival of mail."""
+    """What one node knows about whether the smart hosts deliver the mail that they accept."""
 
     canary_results: Mapping[Hop, CanaryResult] = field(default_factory=dict)
     late: frozenset[Hop] = frozenset()
@@ -42,7 +42,7 @@ class Deliverability:
     """The hosts whose sending addresses are on a blocklist."""
 
     def set_canary_results(self, canary_results: tuple[CanaryResult, ...]) -> bool:
-        """Replace the timings, and return True if the punctuality of any host has changed."""
+        """Replace the results, and return True if the punctuality of any host has changed."""
         before = {hop: result.punctuality for hop, result in self.canary_results.items()}
         self.canary_results = {result.hop: result for result in canary_results}
         self.late = frozenset(result.hop for result in canary_results if result.punctuality is Punctuality.LATE)

@@ -1,16 +1,17 @@
-"""Weighs a node's failures at smart hosts against their age, and against what the other nodes have seen since.
+"""Decides whether a fault of a smart host still applies, by its age and by what the other nodes have seen since.
 
-The router holds a failure against a host until its own mail succeeds there, which at an idle node or a spare host may
-be never. Operators are shown the *standing* of the failure instead:
+The router remembers a failure until this node's own mail succeeds at the host. At an idle node or a spare host, that
+may never happen. So operators are shown the `FaultStatus` instead:
 
-    since this node's last failure                                 the fault is
-    another node has succeeded with the same kind of mail          OVER
-    that node had also succeeded between this node's failures      OWN: a fault of this node's link or login
-    no node has failed for `FRESH_S`, and no mail waits            UNTESTED
-    none of these                                                  CURRENT
+    status     since this node's last failure
+    RESOLVED   another node has succeeded with the same kind of mail
+    LOCAL      that node had also succeeded between this node's failures, so this node's link or login is at fault
+    STALE      no node has failed for `FRESH_S`, and no mail waits
+    CURRENT    none of these
 
-A fault that probes test is never OVER or UNTESTED, because a probe will show its end. Each node advertises the keys
-of its faults, and the others reply with their last success. `router.open_exits` acts on those that are over.
+A new failure makes a RESOLVED or STALE fault CURRENT again. A fault that probes check is never RESOLVED or STALE,
+because a probe will show its end. Each node advertises the keys of its faults, and the others reply with their last
+success. `router.open_exits` retries the mail that has waited for a RESOLVED fault.
 """
 
 from __future__ import annotations
@@ -25,9 +26,12 @@ from router.decision import HopState
 from router.health.faults import Fault, FaultId
 
 FRESH_S = 300.0
-"""A failure that only mail can repeat counts for this long. With less, the finding comes and goes under light mail."""
+"""A fault that no probe checks goes stale after this time. With less, its alert comes and goes under light mail."""
 CONFIRM_S = 5.0
-"""A probe must fail this long after another node's success to blame the link. With less, that node may fail next."""
+"""A fault is LOCAL if a probe fails this long after another node's success.
+
+With a lower value, the host may just have gone down for all nodes, before the other node has noticed.
+"""
 SKEW_S = 0.5
 """Another node's success must be this much later than a failure to end it, because the clocks differ a little."""
 
@@ -47,7 +51,7 @@ class FaultStatus(enum.Enum):
 
 
 class PeerReport(NamedTuple):
-    """What another node says about one proof."""
+    """When another node last failed and last succeeded with the kind of mail that a fault concerns."""
 
     failed_at: float
     worked_at: float
@@ -55,7 +59,7 @@ class PeerReport(NamedTuple):
 
 @dataclass(slots=True)
 class Episode:
-    """A fault whose failures are at most `FRESH_S` apart, with its standing."""
+    """A fault whose failures are at most `FRESH_S` apart, with its status."""
 
     fault: Fault
     since: float
@@ -70,75 +74,70 @@ class Episode:
     """The last success of any other node."""
 
     def update(self, fault: Fault) -> None:
-        """Update this record of a host's fault with its latest state. A new failure makes a past fault current again.
-
-        `since` is when the failures began, and `outage_since` when this node's uninterrupted outage did.
-        """
-        if fault.failed_at > self.fault.failed_at and not self.status.is_active:
-            if fault.failed_at - self.fault.failed_at > FRESH_S:
+        """Replace the fault with its latest state. A new failure makes a resolved or stale fault current again."""
+        previous = self.fault
+        self.fault = fault
+        has_failed_again = fault.failed_at > previous.failed_at
+        was_outage_here = previous.is_outage and previous.is_first_hand
+        if has_failed_again and not self.status.is_active:
+            if fault.failed_at - previous.failed_at > FRESH_S:
                 self.since = fault.failed_at
             self.outage_since = fault.failed_at
             self.status = FaultStatus.CURRENT
-        elif not (self.fault.is_outage and self.fault.is_first_hand):
-            self.outage_since = max(self.outage_since, min(fault.since, fault.failed_at))
-        self.fault = fault
+        elif not was_outage_here:  # so an outage can have begun no earlier than the present fault
+            began_at = min(fault.since, fault.failed_at)
+            self.outage_since = max(self.outage_since, began_at)
 
     def update_status(self, reports: Mapping[str, PeerReport], now: float) -> None:
-        """Set `status`, by comparing this node's failures at a host with what the other nodes have seen there.
-
-        The fault may still hold, affect only this node, be over, or have gone untested for too long. `reports` has each
-        other node's last failure and last success with the same kind of mail, by node id.
-
-        If this node probes the host for the fault, only the first two are possible, since a probe will show the end.
-        """
+        """Set `status`, by comparing this node's failures with the `reports` of the other nodes, by node id."""
         self.worked_at = max([self.worked_at, *(report.worked_at for report in reports.values())])
-        successes = self._update_successes(reports)
-        fault = self.fault
-        if fault.is_cleared_by_probe:
-            is_local = any(at + CONFIRM_S < fault.failed_at for at in self.first_successes.values())
-            self.status = FaultStatus.LOCAL if is_local else FaultStatus.CURRENT
-            return
-        if self.status is FaultStatus.RESOLVED:
-            return
-        later = [node for node, at in successes.items() if at > fault.failed_at + SKEW_S]
-        is_local = bool(successes) and self._is_local(later)
-        newest_at = max([fault.failed_at, *(report.failed_at for report in reports.values())])
-        is_fresh = now - newest_at <= FRESH_S or self.has_waiting_mail
-        if later and not is_local:
-            self.status = FaultStatus.RESOLVED
-        elif not is_fresh or self._is_stale_peer_report(reports, now):
-            self.status = FaultStatus.STALE
-        elif self.status.is_active:
-            self.status = FaultStatus.LOCAL if is_local else FaultStatus.CURRENT
+        self._update_first_successes(reports)
+        if self.fault.is_cleared_by_probe:
+            self.status = self._compute_probed_status()
+        elif self.status is not FaultStatus.RESOLVED:
+            self.status = self._compute_unprobed_status(reports, now)
 
-    def _update_successes(self, reports: Mapping[str, PeerReport]) -> dict[str, float]:
-        """Return the time of the last success of each other node for which the host has worked during this fault.
+    def _compute_probed_status(self) -> FaultStatus:
+        """Return LOCAL if probes still fail here after another node's success, and otherwise CURRENT."""
+        is_local = any(at + CONFIRM_S < self.fault.failed_at for at in self.first_successes.values())
+        return FaultStatus.LOCAL if is_local else FaultStatus.CURRENT
 
-        `reports` has each node's last failure and last success. A node that has failed again since does not count. Each
-        node's earliest such success is kept in `first_successes`.
-        """
+    def _compute_unprobed_status(self, reports: Mapping[str, PeerReport], now: float) -> FaultStatus:
+        """Return the next status of a fault that only mail can check. STALE lasts until it is resolved or recurs."""
+        failed_at = self.fault.failed_at
+        succeeded_since = [node for node in self.first_successes if reports[node].worked_at > failed_at + SKEW_S]
+        is_local = bool(self.first_successes) and self._is_local(succeeded_since)
+        if succeeded_since and not is_local:
+            return FaultStatus.RESOLVED
+        last_failure_at = max([failed_at, *(report.failed_at for report in reports.values())])
+        is_fresh = now - last_failure_at <= FRESH_S or self.has_waiting_mail
+        if not is_fresh or self._is_stale_peer_report(reports, now) or self.status is FaultStatus.STALE:
+            return FaultStatus.STALE
+        return FaultStatus.LOCAL if is_local else FaultStatus.CURRENT
+
+    def _update_first_successes(self, reports: Mapping[str, PeerReport]) -> None:
+        """Keep the earliest success of each node that has succeeded during the episode, and not failed since."""
         before = self.first_successes
         self.first_successes = {}
         for node, report in reports.items():
-            after = max(self.since, report.failed_at)
-            if report.worked_at > after:
+            counts_after = max(self.since, report.failed_at)
+            if report.worked_at > counts_after:
                 first_at = before.get(node, -math.inf)
-                self.first_successes[node] = first_at if first_at > after else report.worked_at
-        return {node: reports[node].worked_at for node in self.first_successes}
+                self.first_successes[node] = first_at if first_at > counts_after else report.worked_at
 
-    def _is_local(self, later: Iterable[str]) -> bool:
+    def _is_local(self, succeeded_since: Iterable[str]) -> bool:
         """Return True if a host fails only for this node, which points to its own link, address or login.
 
-        The nodes in `later` have succeeded since the last failure here. If one of them had also succeeded before that
-        failure, the host was working at the time.
+        The nodes in `succeeded_since` have succeeded since the last failure here. If one of them had also succeeded
+        before that failure, the host was working at the time.
         """
         if not self.fault.is_first_hand:
             return False
-        was_host_up = any(self.first_successes[node] < self.fault.failed_at - SKEW_S for node in later)
+        was_host_up = any(self.first_successes[node] < self.fault.failed_at - SKEW_S for node in succeeded_since)
         return was_host_up or self.fault.blames_address or self.status is FaultStatus.LOCAL
 
     def _is_stale_peer_report(self, reports: Mapping[str, PeerReport], now: float) -> bool:
-        """Return True if a fault is known only from other nodes' reports (`reports`), and their failures are old."""
+        """Return True if a fault is known only from other nodes' reports, and their failures are old."""
         if self.fault.is_first_hand or self.has_waiting_mail:
             return False
         failures = [report.failed_at for report in reports.values() if report.failed_at > -math.inf]
@@ -152,7 +151,7 @@ class Evidence:
         self.episodes: dict[tuple[FaultId, HopState], Episode] = {}
 
     def follow(self, faults: Iterable[Fault]) -> None:
-        """Keep a history (episode) for each of these faults of smart hosts, and forget the faults that are gone."""
+        """Keep an episode for each of these faults of smart hosts, and forget the faults that are gone."""
         before = self.episodes
         self.episodes = {}
         for fault in faults:
@@ -162,7 +161,7 @@ class Evidence:
             self.episodes[fault.fault_id, fault.state] = episode
 
     def is_over(self, fault_id: FaultId, state: HopState) -> bool:
-        """Return True if another node has succeeded since a fault last showed here, and had not before."""
+        """Return True if a fault is RESOLVED by the success of another node."""
         episode = self.episodes.get((fault_id, state))
         return episode is not None and episode.status is FaultStatus.RESOLVED
 
@@ -177,12 +176,13 @@ class Evidence:
         return fault.is_outage and episode is not None and episode.has_waiting_mail
 
     def get_status(self, fault: Fault) -> FaultStatus:
-        """Return whether a host's fault is current, only this node's own, over or untested.
+        """Return the status of a fault for display.
 
-        It is still in force while mail waits for its end, or if the host has failed again since it was last judged.
+        A resolved or stale fault counts as CURRENT while mail waits for its end, or if the host has failed again since
+        the last `update_status`.
         """
         episode = self.episodes.get((fault.fault_id, fault.state))
         if episode is None or not fault.can_peers_clear:
             return FaultStatus.CURRENT
-        must_hold = episode.has_waiting_mail or fault.failed_at > episode.fault.failed_at
-        return FaultStatus.CURRENT if must_hold and not episode.status.is_active else episode.status
+        must_be_active = episode.has_waiting_mail or fault.failed_at > episode.fault.failed_at
+        return FaultStatus.CURRENT if must_be_active and not episode.status.is_active else episode.status

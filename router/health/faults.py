@@ -1,4 +1,4 @@
-"""Defines `Fault`, the one form in which the findings of all detectors reach operators."""
+"""Defines `Fault`, the common form in which all detectors report to operators."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ class FaultKind(enum.IntEnum):
     DRAINED = enum.auto()
     SESSIONS_FAIL = enum.auto()
     SET_ASIDE = enum.auto()
+    """The host accepts mail, but its canaries do not arrive, so no mail is sent there."""
     SUSPENDED = enum.auto()
     HANGS = enum.auto()
     UNANSWERED = enum.auto()
@@ -50,7 +51,7 @@ STOP_ALL_MAIL = frozenset(
 
 
 class Scope(enum.StrEnum):
-    """The kinds of success. The values are part of the keys in gossip."""
+    """What a fault affects, and so which kind of success clears it. The values are part of the keys in gossip."""
 
     SESSION = "session"
     MAIL = "mail"
@@ -60,7 +61,7 @@ class Scope(enum.StrEnum):
 
 
 class FaultId(NamedTuple):
-    """The success that contradicts a failure, such as an accepted message of one sender in one class."""
+    """Identifies a fault by its hop and the mail that it affects. A success with the same id clears the fault."""
 
     hop: Hop
     scope: Scope
@@ -70,14 +71,14 @@ class FaultId(NamedTuple):
 
     @property
     def key(self) -> int:
-        """A hash of 64 bits, which stands for the proof in gossip."""
+        """A hash of 64 bits, which stands for this id in gossip."""
         text = "\0".join((self.hop.id, self.scope, self.class_id, self.name))
         return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that the router holds against a next hop. All times are monotonic seconds."""
+    """Something that is wrong with a next hop. All times are monotonic seconds."""
 
     kind: FaultKind
     fault_id: FaultId
@@ -98,5 +99,6 @@ class Fault:
     """False if it concerns only some senders or domains, or may still be chance."""
     is_first_hand: bool = True
     is_cleared_by_probe: bool = False
+    """True if probes check the fault, so that its end is noticed without mail."""
     blames_address: bool = False
     """True if the host has objected to this node's address, about which the success of others says nothing."""

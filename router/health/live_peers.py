@@ -1,8 +1,8 @@
-"""Says which other nodes' reports about a host count.
+"""Selects the other nodes whose reports about a host count.
 
-A *witness* is another member that has not left and is not away. The last report of any other node no longer changes,
-so it says nothing about the present. Limits are not reports of this kind: a member that is away may still be sending,
-and keeps its part of them (`router.limits.presence`).
+A *live peer* is a member that has not left the cluster and is not unreachable (*away*). The last report of a departed
+or unreachable node no longer changes, so it says nothing about the present. Limits are different: an unreachable member
+may still be sending, and keeps its part of them (`router.limits.presence`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Remembers for a few seconds which senders and domains the exits of other nodes refuse.
+"""Caches for a few seconds which senders and domains the exits of other nodes refuse.
 
 Gossip does not carry such suspensions, because there can be thousands. A node that passes a message on because of one
 says so in the transfer. The receiver then sends no more of that mail towards the exit. When the report has lapsed, the
@@ -20,13 +20,13 @@ REPORTS_MAX = 2000
 
 
 class PeerRefusals:
-    """What other nodes have reported with their transfers."""
+    """The refusal hints that peers have sent with their transfers, each with the time at which it expires."""
 
     def __init__(self) -> None:
         self._until: dict[RefusalHint, float] = {}
 
     def record(self, hints: Iterable[RefusalHint], now: float) -> None:
-        """Remember for `KEPT_S` a peer's reports (closures) that exits refuse certain senders or domains."""
+        """Remember for `KEPT_S` a peer's reports that exits refuse certain senders or domains."""
         for hint in hints:
             self._until.pop(hint, None)
             self._until[hint] = now + KEPT_S

@@ -1,21 +1,27 @@
-"""Tells bad messages from a host that refuses good mail, when its 5yz replies do not blame the message.
+"""Detects a smart host that refuses good mail with vague 5yz replies, as it does when an account's quota is used up.
 
-Such a refusal is *one of many* if others came at about the same time or since the host last accepted mail, or if the
-host has lately accepted a message that it had refused so. A second refusal then proves nothing, because a host with a
-cap opens and closes again and again. These refusals are believed only after a *trial*:
+Such an undeclared quota is called a *cap*. A host at its cap refuses a message, accepts another, and refuses the first
+again, exactly as it would treat a bad message. So a second refusal proves nothing if the first was part of a *burst*:
 
-    the host                                                     the trial
-    accepts a message that it has refused                        begins anew
-    refuses `BURST_REFUSALS_MIN` new messages in a row                         begins anew
-    accepts other mail after a refusal (an *opening*)            goes on
-    has had `BURST_REFUSALS_MIN` openings, and has passed mail for `SOFT_BOUNCE_S`   is over
+    - `BURST_REFUSALS_MIN` messages were refused at about the same time, or since the host last accepted mail, or
+    - the host has lately *refuted* a refusal, by accepting on a retry a message that it had refused.
 
-During a trial, each refused message is repeated once after an opening. Further repeats are paced. A cap holds for a
-whole account, so all routes and nodes contribute to one crowd (`router.health.refusal_bursts`).
+A message from a burst bounces only after the host has been observed for a while. A *recovery* is an acceptance that
+follows a refusal. `BurstState` says how far the observation has come for one message:
+
+    state               means                                    a refused message is
+    AWAITING_RECOVERY   the host has had no recovery             retried on its usual schedule
+    OBSERVING           it has had at least one                  retried once, and then one message after each pause
+    CONFIRMED           it has had `BURST_REFUSALS_MIN`, and     retried, and bounces if it is refused again
+                        has accepted mail for `SOFT_BOUNCE_S`
+
+The observation restarts when the host refutes a refusal, or refuses `BURST_REFUSALS_MIN` new messages in a row. A cap
+applies to a whole account, so all routes and nodes count together (`router.health.refusal_bursts`).
 """
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Hashable
 
@@ -24,49 +30,60 @@ from router.pause import Pause
 from router.refusals.table import BURST_REFUSALS_MIN, SOFT_BOUNCE_S
 
 BURST_WINDOW_S = 60.0
-"""Refusals from this long before the first one of a message count as having come with it."""
+"""Refusals up to this long before a message's first one belong to its burst. With more, more bad mail bounces late."""
 ISOLATION_WINDOW_S = 10.0
-"""A refusal from this long before that of a message is company for it. An earlier one has had its retry by then."""
+"""A refusal is isolated if no other came this long before it. Any earlier message has had its first retry by then."""
 PAUSE_FIRST_S = 10.0
-"""The first pause between two paced repeats. Each further pause is twice as long."""
+"""The first pause between two paced retries, which limit the refusals that count against the account. It doubles."""
 PAUSE_MAX_S = 120.0
 """The longest such pause. With a higher value, the end of a rolling cap is noticed later."""
 PACED_MAX = 100_000
-"""Most messages whose repeats are paced. Further ones follow the retry schedule."""
+"""Most messages whose retries are paced. Further ones follow the retry schedule."""
+
+
+class BurstState(enum.Enum):
+    """How far a host has been observed since it refused a message. The table above describes the states."""
+
+    AWAITING_RECOVERY = enum.auto()
+    OBSERVING = enum.auto()
+    CONFIRMED = enum.auto()
 
 
 class RefusalBurst:
-    """The refusals of one exit that may be its own fault. All times are monotonic seconds."""
+    """Tracks the refusals that one exit may have given to good mail.
+
+    All times are monotonic seconds. `first_at` is always the time at which the exit first refused the message.
+    """
 
     def __init__(self) -> None:
         self._first_refusals_at = [-math.inf] * BURST_REFUSALS_MIN
         """When the latest messages or recipients got their first refusals at any node, oldest first."""
         self._new_in_a_row = 0
-        """How many have got theirs at this node since the exit last accepted mail."""
+        """How many first refusals this node has got since the exit last accepted mail."""
         self._refuted_at = -math.inf
         """When the exit last accepted a message that it had refused, at any node."""
         self._accepted_at = -math.inf
         self._is_refusing = False
         self._counts = RefusalCounts()
         self._counted_at = -math.inf
-        """When this node last got a refusal, or saw one taken back."""
+        """When this node last got a refusal, or saw one refuted."""
         self.restart_observation()
 
     def restart_observation(self) -> None:
-        """Forget what has spoken against the refused messages so far."""
+        """Forget the recoveries so far, so that no refusal is confirmed."""
         self._recovery_count = 0
         self._first_recovery_at = math.inf
         self.end_pauses()
 
     def end_pauses(self) -> None:
-        """Give each refused message another repeat."""
+        """Let each refused message be retried once more before it is paced."""
         self._paced: set[Hashable] = set()
         self._pause = Pause()
 
     # -- what the exit does --------------------------------------------------------------------------------------------
 
     def note_refused(self, new_count: int, first_at: float, now: float) -> None:
-        """Record a refusal that is the first for `new_count` messages or recipients, who got it at `first_at`."""
+        """Record a refusal. `new_count` is the number of messages or recipients that had not been refused before."""
         self._is_refusing = True
         self._add_first_refusals(new_count, first_at)
         self._count(RefusalCounts(refused=new_count), now)
@@ -80,9 +97,9 @@ class RefusalBurst:
         ]
 
     def pace(self, delivery: Hashable, first_at: float) -> None:
-        """Pace the repeats of a message that has just been refused again, if the exit accepts other mail."""
-        is_singled_out = self._recovery_count and self._accepted_at > first_at
-        if is_singled_out and len(self._paced) < PACED_MAX:
+        """Pace the retries of a message that was refused again, if the exit has accepted other mail meanwhile."""
+        has_recovered = self.get_state(first_at) is not BurstState.AWAITING_RECOVERY
+        if has_recovered and self._accepted_at > first_at and len(self._paced) < PACED_MAX:
             self._paced.add(delivery)
 
     def note_accepted(self, began: float) -> None:
@@ -125,40 +142,43 @@ class RefusalBurst:
         """Whether mail waits that the exit has refused again after it accepted other mail."""
         return bool(self._paced)
 
+    def get_state(self, first_at: float) -> BurstState:
+        """Return how far the exit has been observed for a message that it first refused at `first_at`."""
+        if not self._recovery_count:
+            return BurstState.AWAITING_RECOVERY
+        observed_since = max(self._first_recovery_at, first_at)
+        if self._recovery_count >= BURST_REFUSALS_MIN and self._accepted_at >= observed_since + SOFT_BOUNCE_S:
+            return BurstState.CONFIRMED
+        return BurstState.OBSERVING
+
     def covers(self, first_at: float) -> bool:
-        """Return True if the refusal of a message at some time was one of many."""
-        return (
-            self._has_first_refusals(BURST_REFUSALS_MIN, first_at - BURST_WINDOW_S)
-            or self._refuted_at >= first_at - SOFT_BOUNCE_S
-        )
+        """Return True if a refusal at `first_at` was part of a burst."""
+        has_many_refusals = self._has_first_refusals(BURST_REFUSALS_MIN, since=first_at - BURST_WINDOW_S)
+        was_lately_refuted = self._refuted_at >= first_at - SOFT_BOUNCE_S
+        return has_many_refusals or was_lately_refuted
 
     def is_isolated(self, first_at: float) -> bool:
-        """Return True if no other refusal has come with that of a message at some time."""
+        """Return True if the exit has refused no other message shortly before `first_at`, or since."""
         return not self._has_first_refusals(2, first_at - ISOLATION_WINDOW_S)
 
     def _has_first_refusals(self, count: int, since: float) -> bool:
-        """Return True if so many first refusals have come since some time, or since the last acceptance."""
+        """Return True if `count` messages were first refused after `since`, or after the exit's last acceptance."""
         oldest_at = self._first_refusals_at[-count]
         return oldest_at >= since or oldest_at > self._accepted_at
 
     def is_capped_again(self, first_at: float) -> bool:
-        """Return True if the exit has taken refused mail since some time, and no other mail since its next refusal."""
-        return self.is_refuted_since(first_at) and not self._recovery_count
+        """Return True if a new refusal means that the cap, which had room after `first_at`, has filled up again."""
+        return self.is_refuted_since(first_at) and self.get_state(first_at) is BurstState.AWAITING_RECOVERY
 
     def is_refuted_since(self, first_at: float) -> bool:
-        """Return True if the exit has taken refused mail since some time."""
+        """Return True if the exit has accepted a previously refused message after `first_at`."""
         return self._refuted_at > first_at
 
-    def is_confirmed(self, first_at: float) -> bool:
-        """Return True if the trial is over for a message that was first refused at some time."""
-        return (
-            self._recovery_count >= BURST_REFUSALS_MIN
-            and self._accepted_at >= max(self._first_recovery_at, first_at) + SOFT_BOUNCE_S
-        )
+    # -- retries -------------------------------------------------------------------------------------------------------
 
     def try_retry(self, delivery: Hashable, first_at: float, now: float) -> bool:
-        """Return True if a refused message may be repeated now."""
-        if self.is_confirmed(first_at):
+        """Return True if a refused message may be retried now. A paced retry begins the next pause for all others."""
+        if self.get_state(first_at) is BurstState.CONFIRMED:
             self._paced.discard(delivery)
         if delivery not in self._paced:
             return True

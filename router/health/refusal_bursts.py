@@ -1,7 +1,8 @@
-"""Keeps one `RefusalBurst` for each smart host, and lets the nodes share what they have seen.
+"""Keeps one `RefusalBurst` for each smart host, and shares its counts with the other nodes.
 
-A newsletter at one node can fill a cap that a login code meets at another, where it looks like a single bad message.
-So each node advertises its `RefusalCounts`, and takes each rise in those of another node for an event of this moment.
+Bulk mail from one node can use up an account's quota. Another node may then see just one refusal, which looks like a
+bad message. So each node advertises its `RefusalCounts`. When a peer's counts increase, this node records the increase
+as if those refusals had just happened here.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ NO_COUNTS = RefusalCounts()
 
 
 class RefusalBursts:
-    """The crowds of the smart hosts that have refused mail at this node or at another."""
+    """The refusal bursts of the smart hosts that have refused mail at this node or at another."""
 
     def __init__(self) -> None:
         self._by_hop: dict[Hop, RefusalBurst] = {}
@@ -31,13 +32,13 @@ class RefusalBursts:
         return self._by_hop.get(hop)
 
     def get_or_create(self, hop: Hop) -> RefusalBurst:
-        """Return the crowd of an exit, which is created if need be."""
+        """Return the record of an exit, and create it if necessary."""
         if hop not in self._by_hop:
             self._by_hop[hop] = RefusalBurst()
         return self._by_hop[hop]
 
     def keep_only(self, hops: Collection[Hop]) -> None:
-        """Forget the crowds of all other exits after a reload, and give each refused message another repeat."""
+        """Forget all exits except `hops` after a reload, and give each refused message another retry."""
         self._by_hop = {hop: burst for hop, burst in self._by_hop.items() if hop in hops}
         for burst in self._by_hop.values():
             burst.end_pauses()

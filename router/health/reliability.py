@@ -1,11 +1,11 @@
 """Counts the recent attempts of one link, those that failed by its hop's fault, and those that harmed their message.
 
-An attempt *harms* its message if the hop leaves it unanswered or loses the final reply, so that it is late or arrives
-twice. A failure at a smart host counts only as far as the mail does not explain it:
+An attempt *harms* its message if it delays or duplicates it: the hop leaves it unanswered, or loses the final reply. A
+failure at a smart host counts only as far as the mail does not explain it:
 
     what fails                                                   counts
     a message that has failed there before                       not again
-    the mail of one domain, while the host takes other domains   once, when that domain works again or another fails
+    the mail of one domain, while the host takes other domains   once, after that domain's recovery or another failure
     several messages in a row, as in an outage                   as that many failures, but as one harm
 
 `router.links.scores` adds the counts of other nodes.
@@ -35,7 +35,10 @@ NEGLIGIBLE_COUNT = 0.1
 STREAK_MIN = 3
 """So many failures in a row outweigh a long good record, until an attempt succeeds."""
 STREAK_SUCCESSES_MAX = 12.0
-"""The most successes that the record is worth then. With more, other nodes hand mail to a failing link for longer."""
+"""During such a streak, the earlier record counts as at most this many successes.
+
+With a higher value, other nodes hand mail to a failing link for longer.
+"""
 OUTAGE_S = 75.0
 """Lost replies in a row count as one harm for this long. With less, one short outage moves mail to a costlier host."""
 REMEMBERED_MAX = 1000
@@ -126,11 +129,12 @@ class Reliability:
         return self._counts.age(now - self._counted_at)
 
     def at(self, now: float) -> float:
-        """Return the share of the attempts that succeed, from 0 to 1."""
+        """Return the share of the attempts that succeed, from 0 to 1. A streak of failures lowers it quickly."""
         if not self._counts.has_recurred:
             return 1.0
         counts = self.count(now)
-        streak = min(self._streak, counts.failures) if self._streak >= STREAK_MIN and counts.has_recurred else 0
+        is_failing = self._streak >= STREAK_MIN and counts.has_recurred  # the failures may have decayed meanwhile
+        streak = min(self._streak, counts.failures) if is_failing else 0
         return min(counts.reliability, STREAK_SUCCESSES_MAX / (STREAK_SUCCESSES_MAX + streak))
 
     def record_success(self, now: float, count: int = 1, domain: str = "") -> None:
@@ -148,21 +152,26 @@ class Reliability:
 
     def record_failure(self, failure: Failure, now: float, message: str = "", domain: str = "") -> None:
         """Record a failed attempt. `message` and `domain` are empty unless they can be its cause."""
-        if message and not _remember(self._failed_messages, message):
+        if message in self._failed_messages:
             return
+        if message:
+            _remember(self._failed_messages, message)
         may_blame_domain = bool(domain) and self._has_other_domains(domain, now)
-        if may_blame_domain and not _remember(self._failing_domains, domain):
-            return
+        if may_blame_domain:
+            if domain in self._failing_domains:
+                return
+            _remember(self._failing_domains, domain)
         self._streak += 1
-        counts = DecayedCounts(1, 1, self._count_harm(failure, now))
-        self._count_pending(now)
-        if may_blame_domain and self.count(now).failures < NEGLIGIBLE_COUNT:
+        counts = DecayedCounts(attempts=1, failures=1, harms=self._count_harm(failure, now))
+        self._count_pending(now)  # a second failure shows that the pending one was not the domain's fault
+        is_only_failure = may_blame_domain and self.count(now).failures < NEGLIGIBLE_COUNT
+        if is_only_failure:
             self._pending = PendingFailure(domain, counts, now)
         else:
             self._add(counts, now)
 
     def _has_other_domains(self, domain: str, now: float) -> bool:
-        """Return False if the hop has lately accepted only this domain, or now fails the last accepted one too."""
+        """Return True if the hop seems to take mail for other domains than `domain`, which may thus be at fault."""
         if self._streak > 1 and self._accepted_domain in self._failing_domains:
             return False
         return domain != self._accepted_domain or now - self._multi_domain_at < HALF_LIFE_S
@@ -187,11 +196,8 @@ class Reliability:
         self._counted_at = now
 
 
-def _remember(names: dict[str, None], name: str) -> bool:
-    """Add a name to a bounded set, and return True if it is new."""
-    if name in names:
-        return False
+def _remember(names: dict[str, None], name: str) -> None:
+    """Add a name to a bounded set, and drop the oldest if the set is full."""
     names[name] = None
     if len(names) > REMEMBERED_MAX:
         del names[next(iter(names))]
-    return True

@@ -1,6 +1,6 @@
 """Finds the recipient domains whose mail a smart host leaves unanswered.
 
-A host that looks up or verifies recipients does that while a domain's servers are dead. After two such messages in a
+A host that verifies recipients hangs while the servers of their domain are down. After two such messages in a
 row, the domain is *silent*: its mail tests the host one message at a time, so that other mail finds free connections.
 Any reply about the domain ends that. The domains of a message for several count together, as one name.
 """
@@ -32,7 +32,11 @@ class DomainHang:
     """When the next test is due."""
 
     def is_current(self, returned_at: float, now: float) -> bool:
-        """Return True if a test has failed lately, and since the host's last hang has ended at `returned_at`."""
+        """Return True if the domain is silent, and its last timeout is recent enough to report.
+
+        That timeout must be within two gaps between tests, and after `returned_at`, when the host's last ejection
+        ended.
+        """
         return self.is_silent and self.seen_at > max(returned_at, now - 2 * TEST_GAP_MAX_S)
 
 
@@ -64,7 +68,7 @@ class SilentDomains:
         return self._recovered_at.get(build_domain_key(domains), -math.inf) > at
 
     def note_unanswered(self, domains: str, message: str, began: float, now: float) -> None:
-        """Count an unanswered message. The gaps between the tests of its domain grow as for a mute host."""
+        """Count an unanswered message. The gaps between the tests of its domain grow as for an ejected host."""
         hang = self.hangs.setdefault(build_domain_key(domains), DomainHang(message, now, now))
         hang.is_silent |= message != hang.first_message
         hang.seen_at = now

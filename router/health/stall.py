@@ -1,8 +1,12 @@
 """Notices that the transactions on a link get no replies, long before their timeouts would.
 
-A link that is silent for too long is *stalled*, and is probed. If one slow reply cannot explain the silence, the link
-is suspect until the probe succeeds. It stays stalled even then, and gets hardly any more mail, until a reply arrives
-or `router.health.hangs` has a verdict.
+    state              means                                    leaves by
+    HEALTHY            replies arrive, or none is awaited       a silence that is too long: STALLED
+    STALLED            the link is probed                       the probe succeeds: STALLED_PROBE_OK; a reply: HEALTHY
+    STALLED_PROBE_OK   it gets hardly any more mail             a reply: HEALTHY
+
+If one slow reply cannot explain the silence, the link's breaker is SUSPECT until the probe succeeds. A failed probe is
+left to the breaker, and a lasting silence to `router.health.hangs`.
 """
 
 from __future__ import annotations

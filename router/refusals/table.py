@@ -1,8 +1,11 @@
-"""Says what happens to a refused message if the refusing host has the last word.
+"""Has the first-match rules that decide about a refused message, considering only the exit that has refused it.
 
-The table starts from what the reply is about (`router.reading`). A reading can be wrong, and a bounce cannot be undone,
-so most rows also ask what the host has done with other mail (`ExitEvidence`). `router.refusals.treatment` consults the
-table, and has the rules that can overrule it.
+The rules start from what the reply blames (`router.reading`). That classification can be wrong, and a bounce cannot be
+undone, so most rows also ask how the exit has treated other mail (`ExitEvidence`). `router.refusals.treatment` applies
+the table, and can overrule it if other exits may accept the message.
+
+A *cap* is a quota that a provider enforces with vague 5yz replies. It shows as a *burst* of refusals
+(`router.health.refusal_burst`). A *stranger* is an unauthenticated client, whose sender address may be forged.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from dataclasses import dataclass
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
 
 SOFT_BOUNCE_S = 3600.0
-"""How long a message waits after a 5yz reply that other mail neither confirms nor contradicts.
+"""How long a message is deferred after a 5yz reply that other mail neither confirms nor contradicts.
 
 A longer time gives a host that has a fault more time to recover, and tells the sender of a bad message later.
 """
@@ -24,12 +27,12 @@ BURST_REFUSALS_MIN = 3
 With a higher value, more good mail bounces at the start of a cap. With a lower one, more bad mail bounces late.
 """
 BURST_WAIT_S = 45.0
-"""How long a refusal that may be the first of many is not believed. By default, the third retry comes just after that.
+"""How long a vague 5yz reply causes no bounce, in case a burst follows. By default, the third retry is just after that.
 
-With a lower value, the first messages beyond a cap bounce before others have shown that it is one.
+With a lower value, the first messages beyond a cap bounce before further refusals have revealed the cap.
 """
 POSSIBLY_DOMAIN_WIDE = frozenset({About.RECIPIENT, About.UNKNOWN})
-"""The readings of a reply to RCPT that a host may give for every address of a domain that another host can reach."""
+"""What a reply to RCPT may blame when the host really refuses a whole domain, which another host may reach."""
 
 
 class Treatment(enum.Enum):
@@ -51,12 +54,12 @@ class Treatment(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ExitEvidence:
-    """What other mail shows about a refusal. The default is a first refusal with nothing to compare."""
+    """What an exit's replies to other mail show about one refusal. The default is a first refusal without evidence."""
 
     refuses_all: bool = False
     """True if the host has refused several messages in a row, so that its refusals prove nothing about a message."""
     accepted_comparable: bool = False
-    """True if the host has accepted a comparable message since it first refused this one."""
+    """True if the host has accepted comparable mail, usually of the same sender, since it first refused this one."""
     accepted_other_mail: bool = False
     """True if the host has accepted any mail since it first refused this message."""
     suspended: bool = False
@@ -68,23 +71,27 @@ class ExitEvidence:
     age_s: float = 0.0
     """The time since the host first refused this message."""
     is_in_burst: bool = False
-    """True if the host may be giving such replies to good mail (`router.health.refusal_burst`)."""
+    """True if the refusal is part of a burst, so that the host may be refusing good mail."""
     is_isolated: bool = True
-    """False if the host has refused another message or recipient too, and may be at fault itself in both cases."""
+    """True unless the host has given another such refusal at about the same time. Two are not yet a burst."""
     may_have_cap: bool = False
-    """True if the host has accepted mail that it had refused before, and has done so since it refused this message."""
+    """True if the host has since accepted some message that it had refused. Only the health report reads this."""
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """A refusal with its circumstances. The methods are the conditions of the table, and `decide` has the fields."""
+    """A refusal with its circumstances. The methods are the conditions of the rows in `TABLE`."""
 
     reading: Reading
     evidence: ExitEvidence
     alternative: bool
+    """True if another exit could take the message now."""
     observed: bool
+    """True if the same reply is considered a second time, after `Treatment.OBSERVE`."""
     client_waits: bool
+    """True if a client whose sender may be forged is still connected. Refusing it now avoids backscatter later."""
     repeated: bool
+    """True if the exit has refused the previous attempt too."""
 
     def always(self) -> bool:
         return True
@@ -103,7 +110,7 @@ class Situation:
         return self.is_authoritative() and self.reading.permanent
 
     def fits_elsewhere(self) -> bool:
-        """Return True if the message is too large for this exit for good, and another one takes its size."""
+        """Return True if the exit permanently refuses the size of the message, and another exit takes that size."""
         return self.reading.permanent and self.alternative
 
     def needs_second_opinion(self) -> bool:
@@ -116,27 +123,30 @@ class Situation:
         return self.alternative and keeps_deferring and gives_no_reason
 
     def is_current_5yz(self) -> bool:
-        """Return True for a 5yz reply that has just been given, or that a waiting client can still be given."""
+        """Return True for a 5yz reply that may be acted on: it has just come, or the client still waits for it.
+
+        A reply from before `Treatment.OBSERVE` is otherwise too old to compare with mail that was accepted since.
+        """
         return self.reading.permanent and (self.client_waits or not self.observed)
 
     def is_credible_5yz(self) -> bool:
-        """Return True for a fresh 5yz reply that is not one of many, and will hardly become one."""
-        is_in_burst = self.evidence.refuses_all or self.evidence.is_in_burst
-        return self.is_current_5yz() and not is_in_burst and not self.may_begin_burst()
+        """Return True for a current 5yz reply from a host that shows no sign of an outage or a cap."""
+        may_refuse_good_mail = self.evidence.refuses_all or self.evidence.is_in_burst
+        return self.is_current_5yz() and not may_refuse_good_mail and not self.may_begin_burst()
 
     def may_begin_burst(self) -> bool:
-        """Return True if it is too early to tell a reply from the start of a cap. A single typo does not wait."""
+        """Return True if it is too early to rule out a cap. An isolated refusal of a mistyped address does not wait."""
         is_single_typo = self.reading.may_mean_typo and self.evidence.is_isolated
         return self.reading.may_be_host_fault and self.evidence.age_s < BURST_WAIT_S and not is_single_typo
 
     def is_message_at_fault(self) -> bool:
-        """Return True if a reply that blames the message is believed. A host that takes nothing needs more proof."""
+        """Return True if a 5yz reply that blames the message is trusted. A host that refuses all needs more proof."""
         if self.evidence.refuses_all:
             return self.is_current_5yz() and (self.evidence.accepted_comparable or self.client_waits)
         return self.is_current_5yz()
 
     def exit_seems_healthy(self) -> bool:
-        """Return True if a 5yz reply that blames the exit is backed by neither a suspension nor a named period."""
+        """Return True for a credible 5yz reply from an exit that is not suspended, and names no period of a quota."""
         return self.is_credible_5yz() and not self.evidence.suspended and not self.reading.period_s
 
     def is_exit_proven_healthy(self) -> bool:
@@ -148,41 +158,40 @@ class Situation:
         return self.exit_seems_healthy() and self.client_waits and not self.observed
 
     def is_confirmed(self) -> bool:
-        """Return True if the host has refused the message, accepted a comparable one, and refused it again."""
+        """Return True for a credible 5yz reply to a retry, if the host has accepted comparable mail in between."""
         return self.is_credible_5yz() and self.evidence.accepted_comparable
 
     def may_fail_over(self) -> bool:
-        """Return True if the refusal is probably not about the message, so that another exit may be offered it.
-
-        Spam must not be offered to one provider after another, and a verdict on it comes after the final dot. A refusal
-        at RCPT is put down to the recipient if the host accepts other mail and is not suspended.
-        """
+        """Return True if the refusal is probably not about the message, so that another exit may be offered it."""
         if self.reading.about is About.SENDER or self.reading.stage in (Stage.MAIL, Stage.DATA):
             return True
         if self.reading.stage is Stage.RCPT:
+            # The recipient is the likely cause if the host works for other mail.
             return self.evidence.suspended or not self.evidence.accepted_other_mail
+        # After the final dot, the refusal may be a spam verdict. Spam must not go to one provider after another.
         return self.evidence.suspended and not self.evidence.may_be_spam
 
     def can_fail_over(self) -> bool:
+        """Return True if a failover is allowed, and another exit is available for it."""
         return self.may_fail_over() and self.alternative
 
     def should_observe_first(self) -> bool:
-        """Return True if a message could move, but other mail may soon show that its recipient is the cause."""
+        """Return True if a message could fail over, but other mail may soon show that its recipient is the cause."""
         cannot_observe = self.observed or self.client_waits
         is_unclear = self.reading.stage is Stage.RCPT and not self.evidence.suspended
         return self.can_fail_over() and is_unclear and not cannot_observe
 
     def is_soft_bounce_over(self) -> bool:
-        """Return True if a 5yz reply that other mail has not confirmed is accepted as final nevertheless.
-
-        That is so after `SOFT_BOUNCE_S`, or at once if the client is still connected and can be given the reply.
-        """
+        """Return True if a credible 5yz reply bounces the message, although no comparable mail has confirmed it."""
         if not self.is_credible_5yz() or self.evidence.suspended:
             return False
-        is_plausible = self.evidence.accepted_other_mail or (
-            self.reading.about is About.UNKNOWN and self.evidence.is_isolated
-        )
-        return self.client_waits or (is_plausible and self.evidence.age_s >= SOFT_BOUNCE_S)
+        if self.client_waits:
+            return True
+        if self.evidence.age_s < SOFT_BOUNCE_S:
+            return False
+        # Without one of these two signs that the message is the cause, it is deferred until its lifetime ends.
+        is_isolated_unknown = self.reading.about is About.UNKNOWN and self.evidence.is_isolated
+        return self.evidence.accepted_other_mail or is_isolated_unknown
 
     def must_retry_same_exit(self) -> bool:
         return self.reading.permanent and not self.may_fail_over()
@@ -204,7 +213,7 @@ TABLE = (
     # The host limits the rate or the connections.
     Row(ABOUT_A_LIMIT, Situation.is_ignored_by_limiter, Treatment.DEFER),
     Row(ABOUT_A_LIMIT, Situation.always, Treatment.THROTTLE),
-    # A mail store speaks for its recipients.
+    # The reply of an MX host or LMTP server about its own recipients is authoritative.
     Row(ANYTHING, Situation.is_authoritative_5yz, Treatment.BOUNCE),
     Row(ANYTHING, Situation.is_authoritative, Treatment.DEFER),
     # The host may be unable to reach the recipient's domain, or keeps deferring the message without a reason.
@@ -213,7 +222,7 @@ TABLE = (
     Row({About.SIZE}, Situation.fits_elsewhere, Treatment.ELSEWHERE),
     Row(ABOUT_THE_MESSAGE, Situation.is_message_at_fault, Treatment.BOUNCE),
     Row(ABOUT_THE_MESSAGE, Situation.always, Treatment.DEFER_SAME_EXIT),
-    # The host blames our account, our address or itself.
+    # The host blames our account, our IP address or itself.
     Row(ABOUT_THE_EXIT, Situation.has_alternative, Treatment.ELSEWHERE),
     Row(ABOUT_THE_EXIT, Situation.is_exit_proven_healthy, Treatment.BOUNCE),
     Row(ABOUT_THE_EXIT, Situation.may_prove_healthy_soon, Treatment.OBSERVE),
@@ -238,12 +247,7 @@ def decide(
     client_waits: bool = False,
     repeated: bool = False,
 ) -> Treatment:
-    """Decide what happens to a message that a smart host or an LMTP server has refused.
-
-    `alternative` is True if another exit could take the message now. `observed` is True when the refusal is considered
-    again after `Treatment.OBSERVE`. `client_waits` is True if the refusal can still be passed to a client whose sender
-    may be forged, which is better than a bounce later. `repeated` is True if the host has refused the last attempt too.
-    """
+    """Return the treatment in the first row of `TABLE` that applies. `Situation` describes the arguments."""
     situation = Situation(reading, evidence, alternative, observed, client_waits, repeated)
     return next(row.treatment for row in TABLE if reading.about in row.about and row.condition(situation))
 
@@ -251,9 +255,9 @@ def decide(
 def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 0.0) -> Treatment:
     """Decide what happens to a message that an MX host has refused.
 
-    An MX host speaks for the recipient, so its reply is taken as it is, unless it names a limit or blames this node's
-    address. `alternative` is True if the message could leave from another address now (`router.choice.direct`).
-    `age_s` is the time since the message first got a 5yz reply that blamed the address.
+    An MX host is authoritative for the recipient, so its reply is taken as it is, unless it names a limit or blames
+    this node's IP address. `alternative` is True if the message could leave from another address now
+    (`router.choice.direct`). `age_s` is the time since the message first got a 5yz reply that blamed the address.
     """
     if reading.about in ABOUT_A_LIMIT:
         return decide(reading, ExitEvidence(), alternative=False)

@@ -1,10 +1,10 @@
 """Decides what happens to a message that an exit has refused. `choose_treatments` has all rules, in order.
 
-`router.refusals.table` says what would follow if the refusing host had the last word. The rules here add what other
-hosts might say. They distinguish two kinds of reply from a smart host:
+`router.refusals.table` considers only the refusing host. The rules here add what other hosts might say. They
+distinguish two kinds of reply from a smart host:
 
     verdict     refuses what the message carries, such as spam or a virus; no other provider gets that message
-    objection   a 5yz reply about the form, the size or the signatures, or without a reason; it speaks only for its host
+    objection   a 5yz reply about the format, size or signatures, or without a reason; another host may accept it
 
 This module reads neither the queue nor a clock. The caller gathers the facts, and acts on the answer.
 """
@@ -18,11 +18,14 @@ from typing import NamedTuple, Protocol
 
 from router.decision import OutcomeKind
 from router.reading import ABOUT_A_LIMIT, ABOUT_THE_EXIT, ABOUT_THE_MESSAGE, About, Reading, Stage, blames_address
-from router.refusals.objections import Objection, add_objection, compute_wait_left_s
+from router.refusals.objections import Objection, ObjectionState, add_objection, is_waiting_for_costlier
 from router.refusals.table import BURST_REFUSALS_MIN, ExitEvidence, Treatment, decide, decide_at_mx
 
 RETRIED_AFTER_S = 5.0
-"""An objection that is repeated after this time has had its retry. An idle exit may never give more proof."""
+"""An objection that is repeated after this time has been retried once. An idle exit may never give more proof.
+
+It is below the default of `queue.retry_first_s`, so that the first retry counts.
+"""
 BURST_SPAN_RECIPIENTS = 2 * BURST_REFUSALS_MIN
 """`BURST_REFUSALS_MIN` refusals among this many successive recipients may mean that the host has reached a cap.
 
@@ -41,7 +44,7 @@ class RefusedMessage:
 
     hop_id: str
     refusals: Mapping[Reading, ExitEvidence]
-    """Each negative reply, with what the host's answers to other mail show about it."""
+    """Each different negative reply, with the evidence from the host's other mail."""
     readings: Sequence[Reading | None]
     """The reading for each recipient, in order. It is None for a recipient that was not refused."""
     replies: Mapping[Reading, str] = field(default_factory=dict)
@@ -74,7 +77,10 @@ class Exits(Protocol):
     """What the rules ask about the exits of a refused message. Answers are costly, so they come on demand."""
 
     def has_alternative(self, about: About, /) -> bool:
-        """Return True if another exit could take the message now. After `SIZE`, its limit must be known to suffice."""
+        """Return True if another exit could take the message now, after a reply that blames `about`.
+
+        If that is the size, only an exit counts whose size limit is known to be large enough.
+        """
 
     def has_alternative_despite(self, objections: tuple[Objection, ...], /) -> bool:
         """Return True if another exit could take the message now, and none of these objections rules it out."""
@@ -86,10 +92,9 @@ class Exits(Protocol):
         """Return the ids of the exits that are believed to take mail now."""
 
     def try_spend_failover_budget(self) -> bool:
-        """Return True if the sender's allowance for moves after unexplained refusals covers the message.
+        """Charge the message to its sender's failover budget, and return False if that is used up.
 
-        A node counts the message against that allowance (`router.refusals.failover_budget`), once however often it
-        asks.
+        Repeated calls charge a message only once (`router.refusals.failover_budget`).
         """
 
 
@@ -103,7 +108,7 @@ class Disposition(NamedTuple):
 
 
 def choose_treatments(message: RefusedMessage, exits: Exits) -> Disposition:
-    """Return what follows from each negative reply of an attempt."""
+    """Return what follows from each negative reply of an attempt. This may spend the sender's failover budget."""
     message = _drop_link_failures(message)
     if message.is_at_mx:
         return Disposition(_apply_mx_rules(message, exits))
@@ -111,15 +116,17 @@ def choose_treatments(message: RefusedMessage, exits: Exits) -> Disposition:
     if message.has_verdict:
         return Disposition(_keep_at_host(message))
     treatments = _apply_table_within_budget(message, exits.has_alternative, exits)
+    # Each of the following steps may overrule the treatments so far.
     disposition = Disposition(treatments | _bounce_if_all_deny_relaying(message, exits))
     disposition = _apply_objections(message, disposition, exits)
     return _wait_for_preferred_host(message, disposition, exits)
 
 
 def may_take_second_choice(message: RefusedMessage, exits: Exits) -> bool:
-    """Return True if a sink that has named the refusing host is to be asked for another.
+    """Return True if the routing plugin (`route` sink) that chose the refusing host should be asked for another.
 
-    The refusal is judged as if another exit existed, whose limit on the size is unknown.
+    The plugin's other hosts are not known yet. So the table is applied as if another exit existed, with an unknown size
+    limit, and the steps that compare exits are left out. This may spend the sender's failover budget.
     """
     if message.is_at_mx or message.has_verdict:
         return False
@@ -131,21 +138,21 @@ def may_take_second_choice(message: RefusedMessage, exits: Exits) -> bool:
 
 
 def _drop_link_failures(message: RefusedMessage) -> RefusedMessage:
-    """Leave out the replies that only say that the session has failed, such as a refused greeting or login."""
+    """Keep only the replies about the transaction, without those that refuse the session, such as a failed login."""
     if message.kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED):
         return message
     refusals = {}
     for reading, evidence in message.refusals.items():
         refuses_transaction = reading.permanent and reading.stage is not Stage.CONNECT
-        blocks_node = message.is_at_mx and blames_address(reading)
-        names_cause = blocks_node or reading.about in ABOUT_A_LIMIT | ABOUT_THE_MESSAGE
-        if refuses_transaction or (names_cause and message.kind is OutcomeKind.HOP_TEMPFAIL):
+        blocks_our_ip = message.is_at_mx and blames_address(reading)
+        states_reason = blocks_our_ip or reading.about in ABOUT_A_LIMIT | ABOUT_THE_MESSAGE
+        if refuses_transaction or (states_reason and message.kind is OutcomeKind.HOP_TEMPFAIL):
             refusals[reading] = evidence
     return replace(message, refusals=refusals)
 
 
 def _apply_mx_rules(message: RefusedMessage, exits: Exits) -> Treatments:
-    """Take a domain's MX hosts at their word. Another exit can help only if a reply blames this node's address."""
+    """Apply the rules for MX hosts. Another exit can help only if a reply blames this node's IP address."""
     can_bypass = any(exits.has_alternative(reading.about) for reading in filter(blames_address, message.refusals))
     return {
         reading: decide_at_mx(reading, alternative=can_bypass, age_s=evidence.age_s)
@@ -154,10 +161,10 @@ def _apply_mx_rules(message: RefusedMessage, exits: Exits) -> Treatments:
 
 
 def _use_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
-    """Let the accepted recipients of the attempt, if it has any, take the place of other mail.
+    """Replace the evidence from other mail with that from the accepted recipients of this attempt, if there are any.
 
-    They prove that a refusal in unknown words is about its recipient. But if the host refuses the last recipient, a cap
-    may have filled up, and if it refuses many close together, a rolling cap may have opened between them.
+    They prove that a refusal without a reason is about its recipient, unless the host may have a cap. It may have
+    reached one if it refuses the last recipient, or refuses many recipients close together.
     """
     if message.kind is not OutcomeKind.ACCEPTED:
         return message
@@ -197,13 +204,17 @@ def _apply_table(message: RefusedMessage, has_alternative: Callable[[About], boo
 def _apply_table_within_budget(
     message: RefusedMessage, has_alternative: Callable[[About], bool], exits: Exits
 ) -> Treatments:
-    """Like `_apply_table`, but a second opinion after the final dot needs the allowance, since the mail may be spam."""
+    """Apply the table, but let mail that keeps being deferred after the final dot fail over only within the budget."""
     treatments = _apply_table(message, has_alternative)
-    moving = [reading for reading, treatment in treatments.items() if treatment is Treatment.ELSEWHERE]
-    if not (message.is_repeated and any(reading.stage is Stage.DOT for reading in moving)):
+    failing_over = [reading for reading, treatment in treatments.items() if treatment is Treatment.ELSEWHERE]
+    may_be_spam = message.is_repeated and any(reading.stage is Stage.DOT for reading in failing_over)
+    if not may_be_spam:
         return treatments
-    without_failover = _apply_table(replace(message, is_repeated=False), has_alternative)
-    return treatments if treatments == without_failover or exits.try_spend_failover_budget() else without_failover
+    # Only `Situation.needs_second_opinion` reads `is_repeated`. A failover by any other row is free.
+    without_second_opinion = _apply_table(replace(message, is_repeated=False), has_alternative)
+    if treatments == without_second_opinion:
+        return treatments
+    return treatments if exits.try_spend_failover_budget() else without_second_opinion
 
 
 def _bounce_if_all_deny_relaying(message: RefusedMessage, exits: Exits) -> Treatments:
@@ -219,7 +230,7 @@ def _bounce_if_all_deny_relaying(message: RefusedMessage, exits: Exits) -> Treat
 
 
 def _apply_objections(message: RefusedMessage, disposition: Disposition, exits: Exits) -> Disposition:
-    """Let an objection bounce a message when no exit is left that might accept it, and no sooner."""
+    """Record this host's objection. The message bounces if no exit is left that might accept it, and no sooner."""
     objected: Treatments = {
         reading: treatment
         for reading, treatment in disposition.treatments.items()
@@ -229,43 +240,53 @@ def _apply_objections(message: RefusedMessage, disposition: Disposition, exits: 
         return disposition
     costs = exits.list_costs()
     has_other_hosts = message.hop_id in costs and len(costs) > 1
-    if not (has_other_hosts and _try_failover(objected, exits)):
+    if not has_other_hosts:
+        return disposition
+    if not _try_failover(objected, exits):
         return disposition
     objections = add_objection(message.objections, _build_objection(message, objected))
     remaining = _list_remaining_exits(objections, costs, message.age_s)
-    next_treatment = Treatment.ELSEWHERE if exits.has_alternative_despite(objections) else Treatment.DEFER
-    treatments = dict(disposition.treatments)
-    for reading, treatment in objected.items():
-        if not remaining:
-            treatments[reading] = Treatment.BOUNCE
-        elif treatment in NO_FAILOVER and remaining != {message.hop_id}:
-            treatments[reading] = next_treatment
-    return Disposition(treatments, objections)
+    failover = Treatment.ELSEWHERE if exits.has_alternative_despite(objections) else Treatment.DEFER
+    if not remaining:
+        overruled = dict.fromkeys(objected, Treatment.BOUNCE)
+    elif remaining == {message.hop_id}:  # only this host is left, so the table's answer stands
+        overruled = {}
+    else:
+        overruled = dict.fromkeys(_list_without_failover(objected), failover)
+    return Disposition(disposition.treatments | overruled, objections)
 
 
 def _wait_for_preferred_host(message: RefusedMessage, disposition: Disposition, exits: Exits) -> Disposition:
-    """Let a message wait if the refusing host only stands in for one that is out, and that has not been asked.
+    """Defer a message instead of bouncing it, if the refusing host is a substitute for one that is down.
 
-    That host must cost no more. After an objection, which may mean spam, it must cost less.
+    The host that is down must cost no more. After an objection, which may mean spam, it must cost less.
     """
-    deferrable = list(filter(_speaks_only_for_host, _list_without_failover(disposition.treatments)))
+    deferrable = list(filter(_is_host_specific, _list_without_failover(disposition.treatments)))
     if not deferrable:
         return disposition
     costs = exits.list_costs()
-    own_cost = costs.get(message.hop_id, 0)
-    asked = {message.hop_id, *(objection.hop_id for objection in message.objections)}
-    down_untried = costs.keys() - asked - exits.list_working()
-    # An exit whose nodes are all away has no known cost.
-    cost_min = min((costs[hop_id] if costs[hop_id] < math.inf else 0 for hop_id in down_untried), default=math.inf)
+    refusing_cost = costs.get(message.hop_id, 0)  # a host outside the route is no substitute for a cheaper one
+    down_cost = _find_cheapest_down_cost(message, costs, exits)
     may_be_spam = any(reading.is_objection for reading in deferrable)
-    is_substitute = cost_min < own_cost if may_be_spam else cost_min <= own_cost
+    is_substitute = down_cost < refusing_cost if may_be_spam else down_cost <= refusing_cost
     if not is_substitute:
         return disposition
     return Disposition(disposition.treatments | dict.fromkeys(deferrable, Treatment.DEFER), disposition.objections)
 
 
+def _find_cheapest_down_cost(message: RefusedMessage, costs: Mapping[str, float], exits: Exits) -> float:
+    """Return the lowest cost of an exit that is down and has not refused the message, or infinity if there is none."""
+    asked = {message.hop_id, *(objection.hop_id for objection in message.objections)}
+    down = costs.keys() - asked - exits.list_working()
+    # The cost of an exit whose nodes are all unreachable is unknown (infinite). It may be the cheapest.
+    return min((costs[hop_id] if costs[hop_id] < math.inf else 0 for hop_id in down), default=math.inf)
+
+
 def _try_failover(treatments: Treatments, exits: Exits) -> bool:
-    """Return True if another provider may be asked. An objection without a reason may mean spam, so few such may."""
+    """Return True if another provider may be asked, although the table does not say so.
+
+    An objection without a reason may be a spam verdict, so overruling the table for it spends the failover budget.
+    """
     may_be_spam = any(reading.is_unexplained_objection for reading in _list_without_failover(treatments))
     return not may_be_spam or exits.try_spend_failover_budget()
 
@@ -274,32 +295,37 @@ def _build_objection(message: RefusedMessage, objected: Treatments) -> Objection
     """Build the record of this host's objection. It is *final* if the table would bounce the message."""
     reply = next((text for reading, text in message.replies.items() if reading in objected), "")
     is_final = set(objected.values()) == {Treatment.BOUNCE}
-    evidences = [message.refusals[reading] for reading in objected]
-    in_run = any(evidence.refuses_all or evidence.is_in_burst for evidence in evidences)
+    objected_evidence = [message.refusals[reading] for reading in objected]
+    in_run = any(evidence.refuses_all or evidence.is_in_burst for evidence in objected_evidence)
     return Objection(message.hop_id, reply, is_final, in_run, message.age_s)
 
 
 def _list_remaining_exits(objections: Sequence[Objection], costs: Mapping[str, float], age_s: float) -> set[str]:
-    """Return the ids of the exits that might still accept a message to which some have objected.
+    """Return the ids of the exits that might still accept a message of age `age_s`, to which some have objected.
 
-        the exit                       the message waits for it
-        has not been asked             until its lifetime ends, but for a costlier exit only for an hour
-        has objected, and is costlier  not at all
-        has objected first             until that objection is final
-        has objected later             likewise, but only for one retry unless the exit refuses all mail
-
-    An exit is *costlier* if it costs more than the cheapest one that has objected.
+    An exit is *costlier* if it costs more than the cheapest one that has objected. It remains only until it objects
+    too, and for `COSTLIER_WAIT_MAX_S` at most.
     """
     objecting = {objection.hop_id for objection in objections}
     cost_min = min(costs.get(hop_id, math.inf) for hop_id in objecting)
-    waits_for_costlier = compute_wait_left_s(objections, age_s) < math.inf
-    remaining = {hop_id for hop_id, cost in costs.items() if waits_for_costlier or cost <= cost_min} - objecting
-    first, *later = (objection for objection in objections if costs.get(objection.hop_id) == cost_min)
-    doubted = [
-        first,
-        *(objection for objection in later if objection.in_run or age_s < objection.age_s + RETRIED_AFTER_S),
-    ]
-    return remaining | {objection.hop_id for objection in doubted if not objection.is_final}
+    cost_max = math.inf if is_waiting_for_costlier(objections, age_s) else cost_min
+    unasked = {hop_id for hop_id, cost in costs.items() if cost <= cost_max} - objecting
+    cheapest = [objection for objection in objections if costs.get(objection.hop_id) == cost_min]
+    return unasked | _list_worth_retrying(cheapest, age_s)
+
+
+def _list_worth_retrying(objections: Sequence[Objection], age_s: float) -> set[str]:
+    """Return the ids of the hosts that might withdraw their `objections`, which are given oldest first.
+
+    The first host is retried until its objection is final. A later one gets a single retry, unless it has an outage.
+    """
+    first, *later = objections
+    hop_ids = set() if first.state is ObjectionState.FINAL else {first.hop_id}
+    for objection in later:
+        awaits_retry = objection.state is ObjectionState.PROVISIONAL and age_s < objection.age_s + RETRIED_AFTER_S
+        if awaits_retry or objection.state is ObjectionState.DURING_OUTAGE:
+            hop_ids.add(objection.hop_id)
+    return hop_ids
 
 
 def _list_without_failover(treatments: Treatments) -> list[Reading]:
@@ -307,15 +333,13 @@ def _list_without_failover(treatments: Treatments) -> list[Reading]:
 
 
 def _are_close_together(readings: Sequence[Reading | None], reading: Reading) -> bool:
-    """Return True if `BURST_REFUSALS_MIN` of some `BURST_SPAN_RECIPIENTS` successive recipients have got a reply."""
+    """Return True if `BURST_REFUSALS_MIN` recipients within a span of `BURST_SPAN_RECIPIENTS` have got `reading`."""
     indexes = [index for index, other in enumerate(readings) if other == reading]
-    return any(
-        last - first < BURST_SPAN_RECIPIENTS
-        for first, last in zip(indexes, indexes[BURST_REFUSALS_MIN - 1 :], strict=False)
-    )
+    spans = zip(indexes, indexes[BURST_REFUSALS_MIN - 1 :], strict=False)
+    return any(last - first < BURST_SPAN_RECIPIENTS for first, last in spans)
 
 
-def _speaks_only_for_host(reading: Reading) -> bool:
+def _is_host_specific(reading: Reading) -> bool:
     """Return True for a provider's objection, and for a refusal that blames the sender or our account there."""
     blames_sender_or_exit = reading.about is About.SENDER or reading.about in ABOUT_THE_EXIT
     return (reading.is_objection or blames_sender_or_exit) and not (reading.from_destination or reading.of_stranger)
