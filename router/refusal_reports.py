@@ -40,7 +40,7 @@ class RefusalReports:
         self._suspensions.begin_retry(hop, class_id, sender, now)
 
     def decide_retry(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RetryDecision:
-        """Decide whether a message that waits after a doubted refusal is sent to the same smart host again now."""
+        """Decide whether a message that waits after an unconfirmed refusal is retried at that smart host now."""
         return self._suspensions.decide_retry(hop, class_id, refusal, now)
 
     def note_refused(
@@ -73,7 +73,7 @@ class RefusalReports:
         return [self._forget_changed(changes, class_id) for changes in ended]
 
     def note_refuted(self, hop: Hop, class_id: str, refusal: Refusal, now: float) -> RoutingChanges:
-        """Record that a smart host has accepted a message which has waited after the doubted `refusal` there."""
+        """Record that a smart host has accepted a message which has waited after its unconfirmed `refusal`."""
         return self._suspensions.note_refuted(hop, class_id, refusal, now)
 
     def note_taken_elsewhere(

@@ -1,25 +1,39 @@
 """Chooses the next hop of a single message. Begin with `next_hop`, which has the steps in their order.
 
+These words are used throughout:
+
+    exit        a next hop outside the cluster: a smart host, or the MX hosts of a domain
+    peer        another node of the cluster; a *transfer* passes a message to it, and it then acts as a *relay*
+    link        this node's measured connection to a hop; an *arc* is such a link as an edge of the cluster's graph
+    class       the mail of one route, or of one domain in direct delivery
+    tier        the exits of a class that have the same cost; a *backup* tier is used only while the others fail
+    exclusion   a reason why a message may not use a hop now
+    last exit   the only exit that a message has left; most exclusions on suspicion are waived for it
+    test        a real message that checks whether a hop has recovered; a *probe* is a session without mail
+    sink        a routing plugin, such as a transport table, which can *name* the hops of a message
+
 What the choice is made from:
 
-    class_views, view_builder   one `class_view` for each class: its links, grouped into a `tier` for each cost
+    class_views, view_builder   the cached next hops (`class_view`) of each class, grouped into `tier`s
     peer_network                the links to other nodes, and the paths through them
     backlog, traffic            how much mail of each class waits and moves, here and at the other nodes
-    case                        one message, with what is known about it so far
-    gate, bars                  whether the message may use a hop now, whoever chooses it
-    detectors                   what the gate has against this message in particular
-    ways                        the ways out that the message has, here and through other nodes
+    context                     the state of one routing decision
+    exclusions, gate            the reasons for exclusions, and the check whether a message may use a hop now
+    detectors                   collects the exclusions of one message
+    exit_paths                  the pairs of a first hop and an exit by which a message can leave the cluster
 
 The parts of the choice:
 
     exits                       which of this node's exits is next in turn, within its `inflight_limit`
     peers                       which other node leads to an exit, within the `credit` that it has granted
     overflow                    when mail stops waiting for a tier, and uses a more expensive one
-    standby                     which links rest, because other members use their hosts
+    standby                     which links are unused, because other members send their mail
     shares                      how much mail is owed to hosts with a promised share
-    competition                 which exits a class leaves to other classes
-    named_hops                  which hop a message takes of those that a sink or a table has named
+    steering                    which hosts yield to better ones, because they delay or duplicate mail
+    demotion                    which hosts rank lower, because their canaries are late or they are on a blocklist
+    competition                 which exits a class cedes to other classes
+    named_hops                  which hop a message takes of those that a sink or an operator has named
     direct                      what is special about MX hosts
-    silence                     whether a message leaves a session in which its hop is silent
+    silence                     whether a message abandons a session in which its hop does not reply
     obstacles                   why a message waits
 """

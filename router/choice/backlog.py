@@ -28,7 +28,10 @@ DOMAIN_BACKLOG_MIN = 5
 DOMAINS_ADVERTISED_MAX = 100
 """Most domains whose backlogs are advertised. Those with the most mail are chosen."""
 DIVERTED_S = 2.0
-"""For this long after diverted mail has waited, no waiting mail is advertised, because other mail need not wait."""
+"""For this long after a *diverted* message has waited, its class advertises no waiting mail.
+
+Some exit refuses diverted mail. A peer's ordinary mail could use that exit, so it would not have to wait.
+"""
 NO_LOAD = ClassLoad("", 0, 0)
 NO_TRAFFIC = Traffic()
 

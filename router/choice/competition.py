@@ -1,11 +1,11 @@
 """Leaves an exit that several classes share to the class which would otherwise finish last.
 
-Of two classes that wait for the same exits, each would need some time for its backlog with only the exits that the
-other one lacks. The class that would be done sooner leaves the shared exits to its competitor. So a class that has all
-of its competitor's exits and more gives way, and classes with the same exits just take turns. They also take turns if
-giving way would cost the one class far more than it gains for the other, as with a small batch beside a large one.
+Suppose that class A may use the exits 1 and 2, and class B only exit 2. Then A *cedes* exit 2 while B has mail. In
+general, each class divides its backlog by the rate of the exits that the other one lacks, and the class that would
+finish sooner cedes the shared exits. Classes with the same exits take turns. They also take turns if ceding would cost
+one class far more than it gains for the other, as with a small batch beside a large one.
 
-A class never gives way to one of lower priority, and always keeps an exit. Urgent mail does not give way at all.
+A class never cedes to one of lower priority, and always keeps an exit. Urgent mail cedes nothing.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from router.policy import DestinationClass
 from router.priority import NORMAL
 
 CLAIMS_KEPT_S = 0.5
-"""Demands are computed again after this time, which is also the interval at which nodes advertise their backlogs."""
+"""Claims are computed again after this time, which is also the interval at which nodes advertise their backlogs."""
 LOSS_PER_GAIN_MAX = 6
-"""Mail that has waited gives way only if its class loses at most this many times what the competitor gains.
+"""Mail that has waited cedes an exit only if its class loses at most this many times what the competitor gains.
 
 Both count as fractions of the time that the class needs for its backlog. At this value, a small batch takes about as
 long at worst as it would without its further exits. With a lower one, those exits are idle while the competitor waits.
@@ -41,14 +41,14 @@ class Workload(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ExitClaim:
-    """A competing class's demand for some exits of a class. It holds while the competitor has waiting mail."""
+    """A competing class's claim on some exits of a class. It holds while the competitor has waiting mail."""
 
     class_id: str
     exits: frozenset[Hop]
     waits_elsewhere: bool
-    """Whether the competitor has a backlog at another node that has lasted long enough for gossip to be true of it."""
+    """Whether another node advertises a backlog of the competitor that is older than one interval of gossip."""
     is_worthwhile: bool
-    """Whether the competitor's gain outweighs the loss of the class that gives way."""
+    """Whether the competitor's gain outweighs the loss of the class that cedes."""
 
 
 class CachedClaims(NamedTuple):
@@ -64,7 +64,7 @@ class Competition:
         self._backlogs = backlogs
         self._overflow = overflow
         self._claims: dict[str, CachedClaims] = {}
-        """The demands on each class, by its id."""
+        """The claims on each class, by its id."""
 
     def list_ceded(self, context: RoutingContext) -> list[Hop]:
         """Return the shared exits that a message must leave to other classes, which would otherwise finish later.
@@ -100,7 +100,8 @@ class Competition:
         theirs = self._overflow.find_waiting(claim.class_id, now)
         if claim.waits_elsewhere or (theirs is not None and theirs.cohorts):
             return claim.exits
-        if self._backlogs.read_traffic(claim.class_id).delivered.read(now) * STALE_S > 1:
+        has_delivered_lately = self._backlogs.read_traffic(claim.class_id).delivered.read(now) * STALE_S > 1
+        if has_delivered_lately:
             return claim.exits & {link.hop for link in context.view.exits if link.is_down_to_last_slot}
         return frozenset()
 
@@ -174,14 +175,18 @@ class Competition:
 
 
 def is_worth_ceding(ours: Workload, theirs: Workload, shared_mps: float) -> bool:
-    """Return True if our batch should leave the shared exits to theirs, instead of taking turns there."""
-    loss = _estimate_end_s(ours, theirs, shared_mps, 0) / _estimate_end_s(ours, theirs, shared_mps, 0.5) - 1
-    gain = 1 - _estimate_end_s(theirs, ours, shared_mps, 1) / _estimate_end_s(theirs, ours, shared_mps, 0.5)
+    """Return True if our class should leave the shared exits to theirs, instead of taking turns there."""
+    ours_ceding_s = _estimate_end_s(ours, theirs, shared_mps, part=0)
+    ours_sharing_s = _estimate_end_s(ours, theirs, shared_mps, part=0.5)
+    theirs_alone_s = _estimate_end_s(theirs, ours, shared_mps, part=1)
+    theirs_sharing_s = _estimate_end_s(theirs, ours, shared_mps, part=0.5)
+    loss = ours_ceding_s / ours_sharing_s - 1
+    gain = 1 - theirs_alone_s / theirs_sharing_s
     return loss <= LOSS_PER_GAIN_MAX * gain
 
 
 def _estimate_end_s(workload: Workload, other: Workload, shared_mps: float, part: float) -> float:
-    """Return when a batch ends that has a `part` of the shared exits until the other has ended, and then all."""
+    """Return the time for a workload that has a `part` of the shared exits, and all of them once `other` is done."""
     mps = workload.own_mps + part * shared_mps
     other_mps = other.own_mps + (1 - part) * shared_mps
     together_s = min(workload.backlog / mps, other.backlog / other_mps)

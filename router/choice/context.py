@@ -30,7 +30,7 @@ Choice = Selected | NoHop
 
 @dataclass(slots=True)
 class RoutingContext:
-    """One message at the time `now`, with the hops of its class and what routing has found out about them so far."""
+    """The state of one routing decision: a message, the hops of its class, and what has been found out about them."""
 
     query: RouteQuery
     view: ClassView
@@ -43,7 +43,7 @@ class RoutingContext:
     exclusions: dict[Hop, list[Exclusion]] = field(default_factory=dict)
     """What the detectors have found. `gate.check` has the whole answer for a hop, and `exit_paths` for a path."""
     excluded_everywhere: tuple[Hop, ...] = ()
-    """The exits to which it is of no use to send the message through another node."""
+    """The exits that would not take the message from any node, so that no path through a peer may end there."""
     may_transfer: bool = True
     """False if the message has made all the transfers between nodes that it may."""
     is_sent_to_backup: bool = False
@@ -65,7 +65,7 @@ class RoutingContext:
 
     @property
     def may_wait(self) -> bool:
-        """Whether the message has something to wait for that is cheaper than the tiers which it has not tried."""
+        """Whether a cheaper exit may soon take the message, so that it uses the untried tiers only as overflow."""
         return self.awaits_tier or self.awaits_gossip
 
     @property
@@ -90,17 +90,17 @@ class RoutingContext:
         return any(self.is_excluded(hop, reason) for hop in self.exclusions)
 
     def is_excluded(self, hop: Hop, *reasons: ExclusionReason) -> bool:
-        """Return True if the message has a bar at a hop for one of these reasons."""
+        """Return True if the message is excluded from a hop for one of these reasons."""
         return hop in self.exclusions and any(exclusion.reason in reasons for exclusion in self.exclusions[hop])
 
     def add_exclusion(self, hop: Hop, exclusion: Exclusion) -> None:
-        """Keep the message from a hop, and also from the paths to it if the bar holds at every node."""
+        """Keep the message from a hop, and also from the paths to it if the reason holds at every node."""
         self.exclusions.setdefault(hop, []).append(exclusion)
         if exclusion.reason.at_every_node:
             self.excluded_everywhere += (hop,)
 
     def copy_without(self, *reasons: ExclusionReason) -> RoutingContext:
-        """Return the case as it was before any tier was tried, without the bars for these reasons."""
+        """Return the context as it was before any tier was tried, without the exclusions for these reasons."""
         copy = replace(
             self,
             exclusions={},

@@ -17,11 +17,11 @@ from typing import NamedTuple
 from router.choice import inflight_limit
 from router.choice.backlog import Backlogs
 from router.choice.class_view import ClassView
+from router.choice.overflow import OVERFLOW_COST_MAX
 from router.choice.traffic import RATE_TAU_S
 from router.decision import PEER, Credit, Hop, RouteQuery, Source
 from router.links.measured_link import MeasuredLink
 from router.planning.topology import Topology
-from router.settings import BACKUP_COST
 
 HORIZON_S = 1.0
 """A peer's credit is `BASE_CREDIT + rate at which its mail is passed on * HORIZON_S - its waiting mail`.
@@ -30,13 +30,13 @@ The waiting mail keeps a node busy while its reply travels to the peer and more 
 more mail is caught at a node whose exits slow down.
 """
 BASE_CREDIT = 1.5
-"""The credit of a peer none of whose mail has been passed on lately. It is above 1, so that the rate can grow."""
+"""A peer's credit if this node has lately passed on none of its mail. It is above 1, so that the rate can grow."""
 PAUSE_MAX_S = 10.0
 """The longest pause of a peer without credit. With a higher value, it notices later that the node has recovered."""
 PAUSE_RATE_MIN_MPS = 0.5
 """The pause is `missing credit / rate`, with at least this rate. With a higher value, peers ask again sooner."""
 BUSY_S = 5.0
-"""A peer that needs longer than this for its waiting mail has a backlog of its own."""
+"""A peer that needs longer than this for its waiting mail has a backlog, and gets more only if it is quicker."""
 
 
 class Grant(NamedTuple):
@@ -72,14 +72,14 @@ class Credits:
         pause_s = min(pause_s, self._estimate_busy_s(view, query, waiting, now))
         latencies_s = [link.latency.typical or 0.0 for link in view.exits if link.in_service]
         wait_s = self._backlogs.count_waiting(class_id) / (traffic.leaving_mps(now) + 1) + min(latencies_s, default=0.0)
-        return Credit(self._backlogs.here(class_id), count, pause_s, wait_s)
+        return Credit(backlog=self._backlogs.here(class_id), count=count, pause_s=pause_s, wait_s=wait_s)
 
     def _estimate_busy_s(self, view: ClassView, query: RouteQuery, waiting: int, now: float) -> float:
         """Return how long the exits that take a peer's mail need for all waiting mail; infinity if there are none.
 
         `waiting` is the number of that peer's messages that wait here. Backup hosts count only if no other exit works.
         """
-        tiers = view.list_tiers_in_use(BACKUP_COST - 1)
+        tiers = view.list_tiers_in_use(OVERFLOW_COST_MAX)
         exits = [link for tier in tiers for link in tier.list_exits(query.trace) if link.in_service]
         exit_mps = sum(link.speed_mps(now) for link in exits if link.hop not in query.refused_by)
         ahead_count = max(waiting, self._backlogs.count_waiting(query.class_id))
@@ -104,22 +104,23 @@ class Credits:
     def _is_peer_as_busy(self, link: MeasuredLink, view: ClassView, now: float) -> bool:
         """Return True if sending mail to a peer gains nothing, because it has a backlog and is not twice as quick.
 
-        Two such nodes would only exchange their mail. The rates of deliveries are compared, and then those of
-        deliveries plus transfers. Transfers count on both sides, or the exchange itself would make each node seem
-        quicker to the other. The peer advertises its rates in thousandths of a message a second.
+        Two such nodes would only exchange their mail. The peer advertises its rates in thousandths of a message a
+        second (`mmps`).
         """
         class_id = view.destination.class_id
-        there = self._backlogs.there(link.hop.name, class_id)
-        leaving_mps = (there.exit_mmps + there.onward_mmps) / 1000
-        if there.waiting_count <= BUSY_S * (leaving_mps + 1):
+        peer_load = self._backlogs.there(link.hop.name, class_id)
+        peer_leaving_mps = (peer_load.exit_mmps + peer_load.onward_mmps) / 1000
+        peer_has_backlog = peer_load.waiting_count > BUSY_S * (peer_leaving_mps + 1)
+        if not peer_has_backlog:
             return False
         # A node whose links are all on standby delivers nothing, whatever its recent rate says.
-        has_far_less = 2 * self._backlogs.count_waiting(class_id) < there.waiting_count
+        has_far_less = 2 * self._backlogs.count_waiting(class_id) < peer_load.waiting_count
         if has_far_less and all(own.is_on_standby for own in view.exits):
             return False
-        here = self._backlogs.read_traffic(class_id)
-        exits_keep_up = _keeps_up(here.delivered.read(now), there.exit_mmps / 1000)
-        return exits_keep_up and _keeps_up(here.leaving_mps(now), leaving_mps)
+        traffic = self._backlogs.read_traffic(class_id)
+        exits_keep_up = _keeps_up(traffic.delivered.read(now), peer_load.exit_mmps / 1000)
+        # Transfers count on both sides, or the exchange itself would make each node seem quicker to the other.
+        return exits_keep_up and _keeps_up(traffic.leaving_mps(now), peer_leaving_mps)
 
     def begin(
         self, link: MeasuredLink, class_id: str, source: Source, count: int, now: float, *, diverted: bool

@@ -1,10 +1,10 @@
-"""Lets a smart host whose mail does not arrive well give way to a better one, which may be a backup.
+"""Demotes a smart host whose mail does not arrive well, so that a better one gets that mail, even if it is a backup.
 
-    a host that is     gives way to one that is                      but takes the mail that
-    late               punctual, and on no blocklist                 has low priority, or has waited `LATE_WAIT_S`
-    on a blocklist     on none, unless its canaries are doubtful     has waited `BLOCKLISTED_WAIT_S`
+    a host that is   is demoted in favour of one that is                 but still takes the mail that
+    late             on no blocklist, and has punctual canaries          has low priority, or is `LATE_WAIT_S` old
+    blocklisted      on no blocklist, and has no doubtful canaries       is `BLOCKLISTED_WAIT_S` old
 
-Either also takes the mail that has no better host. It gets neither its promised share nor messages as tests.
+A demoted host also takes the mail that has no better host. It gets neither its promised share nor messages as tests.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from router.decision import Hop
 from router.health.deliverability import Deliverability, Punctuality
 
 LATE_WAIT_S = 10.0
-"""A message waits this long for a busy punctual host. With more, a small spare holds up a burst for longer."""
+"""A message waits this long for a busy punctual host. With more, a slow substitute delays a burst for longer."""
 BLOCKLISTED_WAIT_S = 300.0
 """A message waits this long for a busy host on no blocklist, or as long as its route allows. With less, more bounce."""
 MODES = frozenset({RoutingMode.ROUTER, RoutingMode.SINK, RoutingMode.FALLBACK})
-"""The choosers that offer a message to several exits."""
+"""The routing modes that offer a message to several exits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Demotion:
-    """Applies what one node knows about arrival to single messages."""
+    """Excludes the demoted hosts for single messages."""
 
     deliverability: Deliverability
     harm_outweighs_cost: bool
 
     def apply(self, context: RoutingContext) -> None:
-        """Keep a message from the hosts that give way."""
+        """Keep a message from the demoted hosts."""
         deliverability = self.deliverability
         if not (deliverability.late or deliverability.blocklisted) or context.mode not in MODES:
             return
@@ -50,7 +50,7 @@ class Demotion:
     def list_exclusions(
         self, costs: Mapping[Hop, int], working: Collection[Hop], *, is_bulk: bool
     ) -> Iterator[tuple[Hop, Exclusion]]:
-        """Yield the exits in `costs` that give way to one of the `working` ones, each with its bar."""
+        """Yield the exits in `costs` that are demoted in favour of a `working` one, each with its exclusion."""
         deliverability = self.deliverability
         others = [hop for hop in costs if hop in working and hop not in deliverability.blocklisted]
         trusted = [hop for hop in others if deliverability.get_punctuality(hop) is not Punctuality.DOUBTFUL]
@@ -64,9 +64,9 @@ class Demotion:
     def _demote(
         self, hop: Hop, reason: ExclusionReason, better: Sequence[Hop], costs: Mapping[Hop, int]
     ) -> Iterator[tuple[Hop, Exclusion]]:
-        """Bar a host if the message may use one of the `better` ones.
+        """Exclude a host if the message may use one of the `better` ones.
 
-        The costlier hosts with doubtful canaries are barred too, because they would get its mail and might lose it.
+        The costlier hosts with doubtful canaries are excluded too, because they would get its mail and might lose it.
         """
         successor = next((other for other in better if self.harm_outweighs_cost or costs[other] <= costs[hop]), None)
         if successor is None:
@@ -78,7 +78,7 @@ class Demotion:
 
 
 def list_expired_demotions(context: RoutingContext) -> list[ExclusionReason]:
-    """Return the reasons of this module that no longer hold for a message whose better hosts are busy."""
+    """Return the demotions that no longer apply to a message, because it has waited long enough for a better host."""
     listed_s = max(BLOCKLISTED_WAIT_S, context.view.destination.overflow_after_s)
     waits_s = {gate.LATE: LATE_WAIT_S, gate.BLOCKLISTED: listed_s}
     return [
@@ -94,7 +94,10 @@ def _list_costs(context: RoutingContext) -> dict[Hop, int]:
 
 
 def _list_working(context: RoutingContext) -> set[Hop]:
-    """Return the exits that can take a message. One that a peer has given up waiting with is not sent back."""
+    """Return the exits that can take a message.
+
+    For an old message from a peer, only this node's exits count. The peer has already waited for the others.
+    """
     has_waited_elsewhere = context.query.trace and context.query.age_s >= LATE_WAIT_S
     rules = exit_paths.LOCAL_RULES if has_waited_elsewhere else exit_paths.IMMEDIATE_RULES
     return {path.exit for path in exit_paths.list_paths(context, rules) if path.works()}

@@ -12,7 +12,7 @@ from router.waiting import Obstacle
 
 
 class RoutingMode(enum.StrEnum):
-    """Who wants a message to use a hop. A chooser only names hops, and the gate says which of them may be used."""
+    """Who or what prescribes the hops of a message. The mode decides which exclusions are waived (`gate.WAIVERS`)."""
 
     ROUTER = enum.auto()
     """The built-in router, which chooses among the exits of the route and the paths to them."""
@@ -37,11 +37,11 @@ class ExclusionReason:
     """One thing that can keep mail from a hop, and what follows from it. `router.choice.gate` lists the reasons."""
 
     words: str
-    """What operators are told about the hop. `{}` stands for the detail of a bar."""
+    """What operators are told about the hop. `{}` stands for the detail of an exclusion."""
     verdict: CandidateVerdict
     """The verdict that the routing table shows."""
     obstacle: Obstacle = Obstacle.NAMED_HOP_BARRED
-    """How a message waits for a named hop. With the default, it asks again after the first pause of its retries."""
+    """Why a message waits if it is excluded from a named hop. With the default, it is routed again after a back-off."""
     is_busy: bool = False
     """True if the hop is merely busy, so that mail waits for it instead of using the next tier."""
     at_every_node: bool = False
@@ -58,7 +58,7 @@ class Exclusion:
     until: float | None = None
     """The monotonic time of the hop's next test, which operators are shown; None if that depends on an event."""
     is_strict: bool = False
-    """True if the bar holds for the last exit of a message, although its reason usually does not."""
+    """True if the exclusion applies even to a message's only remaining exit, where its reason is usually waived."""
     streak: Streak | None = None
     """The streak of refusals for which the exit is suspended, if that is the reason."""
 

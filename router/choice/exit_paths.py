@@ -1,7 +1,7 @@
-"""Lists the ways out of one message: pairs of a first hop and an exit, each with the gate's bars.
+"""Lists the paths by which one message can leave the cluster: pairs of a first hop and an exit, with their exclusions.
 
-Whoever asks whether a message has another way out calls `list_paths`, so that no message is kept for a way which the
-choice would not take. A way is allowed by one of these rules:
+Every rule that asks whether a message has an alternative calls `list_paths`. So a message only ever waits for a path
+that the router would really choose. A path is allowed by one of these rules:
 
     NEXT_IN_TURN     it is a link of this node to an exit, or to a hop that was named for the message
     SHORTEST         it is a shortest path, and no earlier node of the message could have taken a shorter one
@@ -10,7 +10,7 @@ choice would not take. A way is allowed by one of these rules:
     OVERDUE          it is a detour or leads back, and the message has waited here for several seconds
     SECOND_OPINION   it is the exit of a peer that the message has not visited, even if this node has that exit too
 
-The tiers cache the ways for as long as the graph does not change. Only the bars are added for each message.
+The tiers cache the paths for as long as the graph does not change. Only the exclusions are added for each message.
 """
 
 from __future__ import annotations
@@ -30,9 +30,13 @@ SECOND_OPINION_NODES_MAX = 3
 """Most nodes that offer a refused message to the same exit. If it refuses so many, the message itself is the cause."""
 LOCAL_RULES = (Rule.NEXT_IN_TURN,)
 IMMEDIATE_RULES = (Rule.NEXT_IN_TURN, Rule.STEP_BACK, Rule.DETOUR)
-"""The rules for all ways that a message can take now, if it has no better one. They include the shortest paths."""
+"""The rules for all paths that a message can take now, if it has no better one. They include the shortest paths."""
 TIMEOUT_RULES = (*IMMEDIATE_RULES, Rule.OVERDUE)
-"""The rules for leaving a hop that hangs. Its mail is not deferred, so no retry lets it repeat a transfer."""
+"""The rules for leaving a hop that hangs.
+
+They include OVERDUE, which may repeat a transfer. Other mail can do that at its next retry, but a message in a silent
+session is never deferred.
+"""
 REFUSED = ExclusionReason("it has refused this message", CandidateVerdict.REFUSING, at_every_node=True)
 """This closes the paths to an exit. This node's own link to it opens again when the message's back-off ends."""
 
@@ -40,9 +44,9 @@ REFUSED = ExclusionReason("it has refused this message", CandidateVerdict.REFUSI
 def list_paths(
     context: RoutingContext, rules: Iterable[Rule] = IMMEDIATE_RULES, tiers: Sequence[Tier] | None = None
 ) -> Iterator[ExitPath]:
-    """Yield a message's ways out of the cluster: each is a first hop and an exit, with what bars the message there.
+    """Yield the paths by which a message can leave the cluster, each with the message's exclusions there.
 
-    `rules` selects the kinds of way, of which `NEXT_IN_TURN` means this node's own links. Paths through peers lead to
+    `rules` selects the kinds of path, of which `NEXT_IN_TURN` means this node's own links. Paths through peers lead to
     `tiers`, by default to all.
     """
     query = context.query
@@ -58,7 +62,7 @@ def list_paths(
 
 
 def build_local_path(context: RoutingContext, link: MeasuredLink) -> ExitPath:
-    """Return the way that consists of one link of this node."""
+    """Return the path that consists of one link of this node."""
     return _add_exclusions(context, ExitPath(link, link.hop), judges_exit=False)
 
 
@@ -84,7 +88,7 @@ def list_refusing(context: RoutingContext) -> tuple[str, ...]:
 
 
 def list_route_exits(view: ClassView) -> set[Hop]:
-    """Return the exits that the configuration gives some mail, whether or not a way leads to them now."""
+    """Return the exits that the configuration gives some mail, whether or not a path leads to them now."""
     return set(map(Hop.parse, view.destination.exits)).difference(view.list_excluded(gate.POLICY))
 
 
@@ -101,9 +105,10 @@ def _may_use(rule: Rule, context: RoutingContext) -> bool:
 
 
 def _add_exclusions(context: RoutingContext, path: ExitPath, *, judges_exit: bool) -> ExitPath:
-    """Return a way (a first hop and an exit) with the reasons, or bars, that keep a message from taking it.
+    """Return a path with the exclusions that keep a message from its first hop.
 
-    With `judges_exit`, the exit's bars that hold at every node are included, and so is its refusal of the message.
+    `judges_exit` adds the exit's exclusions that hold at every node, and its refusal of the message. It is False for a
+    local path, whose exit is its first hop, and if the exit has only refused this node's IP address.
     """
     query = context.query
     if not (context.exclusions or query.refused_by):

@@ -31,7 +31,7 @@ TIME_LEFT_SHARE = 0.8
 TIME_LEFT_MIN_S = 1.5
 """The least value of that bound. With a lower one, it would throttle steady mail, which has hardly any backlog."""
 WAIT_GROWTH = 1.5
-"""The next message is expected to wait `WAIT_GROWTH * last latency` inside a host, because a reply shows an old queue.
+"""The next message is expected to wait `WAIT_GROWTH * last latency` inside a host, whose queue may since have grown.
 
 With a higher value, a slow cheap host is idle for longer at the end of a burst.
 """
@@ -49,8 +49,10 @@ def count_allowed(link: MeasuredLink, view: ClassView, backlogs: Backlogs, now: 
     if HORIZON_USUAL_MAX_S < link.latency.least_s < math.inf:  # if all exits are slow, holding mail back gains nothing
         quickest_s = min(tier.estimate_latency_s() for tier in view.tiers)
         time_left_s = max(time_left_s, HORIZON_LATENCIES * quickest_s)
+    # The shorter of the host's own horizon and the cluster's remaining time applies, but the tier's minimum wins.
     horizon_s = min(compute_horizon_s(link), time_left_s)
-    return count_finished_within(link, max(horizon_s, compute_tier_horizon_s(view, link.terms.cost)), now)
+    horizon_min_s = compute_tier_horizon_s(view, link.terms.cost)
+    return count_finished_within(link, max(horizon_s, horizon_min_s), now)
 
 
 def _is_limited(link: MeasuredLink, view: ClassView) -> bool:

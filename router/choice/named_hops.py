@@ -1,8 +1,8 @@
 """Chooses among the hops that somebody else has named: a `route` sink, a transport table, or an operator's move.
 
 The named hops take the place of the exits of the message's class, so the gate judges them as it judges any route. The
-message takes the first one that is open. It never takes a hop that was not named, nor a path through other nodes,
-whose sinks may answer differently.
+message takes the first one that is not excluded. It never takes a hop that was not named, nor a path through other
+nodes, whose sinks may answer differently.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def choose_named(context: RoutingContext) -> Choice:
     """
     exclusions: dict[MeasuredLink, Exclusion] = {}
     for link in context.view.named:
-        is_overflow = any(exclusion.reason.is_busy for exclusion in exclusions.values())
-        if is_overflow and link.terms.cost >= BACKUP_COST:
+        is_earlier_hop_busy = any(exclusion.reason.is_busy for exclusion in exclusions.values())
+        if is_earlier_hop_busy and link.terms.cost >= BACKUP_COST:
             continue
         exclusion = gate.check(context, link)
         if exclusion is None:

@@ -1,4 +1,8 @@
-"""Finds the reason why a message waits. The reason decides how it waits, and is shown to operators."""
+"""Finds the reason why a message waits. The reason decides how it waits, and is shown to operators.
+
+`explain_wait` gives a general reason, from the hops that were busy. The `refine_by_` functions then replace it with its
+cause, if they find one. A `NoHop` is built from an exact `Obstacle`, and its `reason` is the broader `WaitReason`.
+"""
 
 from __future__ import annotations
 
@@ -20,22 +24,27 @@ DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_P
 def explain_wait(context: RoutingContext) -> NoHop:
     """Return why a message waits for which routing has found no hop, judging by the hops that it was offered to.
 
-    `context.exclusions` has the hops that are closed to this message. Any other hop was merely busy: it had no free
-    connection, or it is a peer whose flow control has granted no credit.
+    A hop without an exclusion was merely busy: it had no free connection, or it is a peer that has granted no credit.
     """
     exits = context.busy_exits
-    if any(link.hop not in context.exclusions or context.is_excluded(link.hop, *gate.ONE_AT_A_TIME) for link in exits):
+    if any(_is_only_busy(context, link) for link in exits):
         return NoHop(Obstacle.NO_SLOT)
+    # From here on, the message is excluded from all `exits`.
     peers = [link for link in context.busy_peers if link.hop not in context.exclusions]
     is_direct = bool(exits) and exits[0].hop.kind is MX
     if peers and not is_direct:
         has_slot = any(link.free_slots(context.now) > 0 for link in peers)
         return NoHop(Obstacle.NO_CREDIT if has_slot else Obstacle.NO_SLOT)
-    if exits and not (context.query.avoid or context.busy_peers):
-        return NoHop(Obstacle.EXIT_BARRED, exits[0].hop.id)
-    if exits or context.busy_peers:
+    if not (exits or context.busy_peers):
+        return _explain_dead_end(context)
+    if context.query.avoid or context.busy_peers:
         return NoHop(Obstacle.BACKING_OFF)
-    return _explain_dead_end(context)
+    return NoHop(Obstacle.EXIT_BARRED, exits[0].hop.id)
+
+
+def _is_only_busy(context: RoutingContext, link: MeasuredLink) -> bool:
+    """Return True if an exit would take a message but for its load, or takes such mail one message at a time."""
+    return link.hop not in context.exclusions or context.is_excluded(link.hop, *gate.ONE_AT_A_TIME)
 
 
 def _explain_dead_end(context: RoutingContext) -> NoHop:
@@ -100,9 +109,7 @@ def find_obstacle_at_objecting_exit(context: RoutingContext, link: MeasuredLink)
 def refine_by_limits(context: RoutingContext, answer: NoHop) -> NoHop:
     """Replace the general reason for waiting in `answer` with an exit's rate limit or quota, if that is the cause."""
     reason = answer.reason
-    if reason is WaitReason.NO_CREDIT and any(
-        link.is_on_standby and not link.breaker.fault for link in context.view.exits
-    ):
+    if reason is WaitReason.NO_CREDIT and any(link.breaker.is_delegated for link in context.view.exits):
         # A peer sends to the limited host for this node, and accepts only as much mail as the host's rate lets pass.
         return NoHop(Obstacle.OVER_RATE)
     if context.query.peers_only or reason not in (WaitReason.NO_SLOT, WaitReason.BACKING_OFF):
@@ -131,7 +138,7 @@ def _is_paced(context: RoutingContext, link: MeasuredLink) -> bool:
 def refine_by_suspensions(context: RoutingContext, answer: NoHop) -> NoHop:
     """Return a more exact reason than `answer` if a message has no hop left because exits refuse it.
 
-    The exits may be suspended after a series of refusals, or have refused this message for good.
+    The exits may be suspended after a streak of refusals, or have refused this message for good.
     """
     if answer.reason not in DEAD_ENDS or not context.is_unconstrained:
         return answer
@@ -150,7 +157,8 @@ def refine_by_suspensions(context: RoutingContext, answer: NoHop) -> NoHop:
 def _may_return_to_hung_exit(context: RoutingContext, suspended: Collection[Hop]) -> bool:
     """Return True if a message has just left a silent session, and may open a new one with that exit in a moment.
 
-    On disk it would sleep until its next retry, because that exit may have recovered already, and then wakes nothing.
+    Such a message should wait in memory. If it were deferred to disk, only an exit's recovery would wake it before its
+    next retry, and that exit may have recovered already.
     """
     query = context.query
     left = set(query.timed_out_hops).intersection(query.avoid).difference(query.refused_by, suspended)
@@ -159,7 +167,7 @@ def _may_return_to_hung_exit(context: RoutingContext, suspended: Collection[Hop]
 
 def list_suspensions(context: RoutingContext) -> dict[Hop, Streak]:
     """Return the exits that are suspended for the sender of a message, and then those suspended for everybody."""
-    exclusions = [(hop, exclusion) for hop, of_hop in context.exclusions.items() for exclusion in of_hop]
+    exclusions = [(hop, exclusion) for hop, of_one_hop in context.exclusions.items() for exclusion in of_one_hop]
     return {
         hop: exclusion.streak
         for hop, exclusion in (*exclusions, *context.view.exclusions.items())

@@ -1,7 +1,11 @@
-"""Lets a harmful smart host yield to better ones, and gives a poor host the little mail that shows its recovery.
+"""Steers mail by the scores of smart hosts, which `router.links.scores` computes.
 
-`router.links.scores` says which hosts these are. A host that yields still gets its promised share, the mail that is
-late, and the mail that has no better way out. It never yields to a backup, unless it is one.
+    a host is   if                                      and then
+    harmful     it often delays or duplicates mail      *yields* its mail to a clearly better host
+    poor        its scores cost it much weight          gets single messages as tests, to show its recovery
+
+A host that yields still gets its promised share, the mail that is late, and the mail that has no better exit. It never
+yields to a backup, unless it is one.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ SKIPPED_COUNT = 24
 URGENT_SKIPPED_COUNT = 2 * SKIPPED_COUNT
 """Urgent mail is the test only after this many, so that other mail goes first."""
 BETTER_FACTOR = 3.0
-"""A host does clearly better than another if that harms this many times as much of its mail."""
+"""A host yields only to one whose rate of harm is lower by this factor. With less, mail moves for a smaller gain."""
 
 
 @value

@@ -42,7 +42,7 @@ class PeerPath:
 
 @value
 class ExitPath:
-    """A way out of the cluster: a first hop, and an exit to which it leads. For an own exit, both are the same."""
+    """A path out of the cluster: a first hop, and the exit to which it leads. For a local exit, both are the same."""
 
     link: MeasuredLink
     exit: Hop
@@ -53,21 +53,21 @@ class ExitPath:
 
     @property
     def is_excluded_everywhere(self) -> bool:
-        """Whether the message would gain nothing by setting out on this way."""
+        """Whether the message is excluded from the path for a reason that holds at every node."""
         return any(exclusion.reason.at_every_node for exclusion in self.exclusions)
 
     def is_open(self, despite: Collection[ExclusionReason] = ()) -> bool:
-        """Return True if the way is worth waiting for, because it is at most busy or barred for the reasons given."""
+        """Return True if the path is worth waiting for: it is at most busy, or excluded for reasons in `despite`."""
         return self.link.in_service and all(
             exclusion.reason.is_busy or exclusion.reason in despite for exclusion in self.exclusions
         )
 
     def works(self, despite: Collection[ExclusionReason] = ()) -> bool:
-        """Return True if the way is open, and its first hop is not on trial after a failure."""
+        """Return True if the path is worth waiting for, and its first hop needs no probe after a failure."""
         return self.link.usable and self.is_open(despite)
 
     def avoids(self, hops: Collection[Hop], first_hops: Collection[Hop] = ()) -> bool:
-        """Return True if the way neither begins nor ends at one of `hops`, and begins at none of `first_hops`."""
+        """Return True if the path neither begins nor ends at one of `hops`, and begins at none of `first_hops`."""
         return self.exit not in hops and self.link.hop not in hops and self.link.hop not in first_hops
 
 
@@ -125,8 +125,9 @@ class Tier:
     def list_paths(self, trace: Trace, *, detours: bool = False) -> Sequence[PeerPath]:
         """Return the paths for a message that has visited the nodes in `trace`, the shortest first.
 
-        No path returns to those nodes. Without `detours`, the paths also avoid the nodes to which they have good links,
-        and the exits that all these nodes serve, because the message could have gone there in fewer transfers.
+        No path returns to those nodes, so the message cannot loop. Without `detours`, a path also avoids their
+        well-connected neighbours, and the exits that any of these nodes feeds, because the message could have gone
+        there in fewer transfers.
         """
         key = trace, detours and bool(trace)
         if key not in self._paths:
@@ -189,7 +190,7 @@ class Tier:
         lengths_by_peer: defaultdict[str, dict[Hop, float]] = defaultdict(dict)
         for hop, arcs in arcs_by_exit.items():
             for path in search.choose_paths(arcs):
-                if path.first_relay:
+                if path.first_relay:  # a direct link of this node only shows the search how many paths are needed
                     lengths_by_peer[path.first_relay].setdefault(hop, path.length)
         paths = [
             PeerPath(self.network.links[peer], min(lengths.values()), frozenset(lengths))

@@ -35,7 +35,7 @@ NEGLIGIBLE_MPS = 0.001
 """A smaller flow counts as none, so that the rounds end."""
 
 ListBars = Callable[[Mapping[Hop, int], Collection[Hop]], Iterable[tuple[Hop, Exclusion]]]
-"""Takes the exits' costs and the working exits, and lists those that give way because they are late or listed."""
+"""Takes the exits' costs and the working exits, and lists those that are demoted as late or blocklisted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +181,7 @@ def _serve(
     """Simulate how the mail is divided among the exits, and leave the result in the flow model `fluid`.
 
     Hosts with a promised share of each node's `demand` are served first. The rest goes to the cheapest exits that have
-    room. Hosts that give way get only what is left then.
+    room. Demoted hosts get only what is left then.
     """
     costs = {arc.hop: arc.terms.cost for arc in exits}
     working = [hop for hop in costs if capacities[hop]]

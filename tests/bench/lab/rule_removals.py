@@ -114,7 +114,7 @@ REMOVALS = {
     "wait at the peer": Removal(
         scenarios.unequal_peers,
         "mean delay",
-        Patch(PeerChooser._choose_shortest, "path_length + wait_s", "path_length + 0 * wait_s"),
+        Patch(PeerChooser._choose_shortest, "path_length + wait_steps", "path_length + 0 * wait_steps"),
     ),
     "staying": Removal(
         scenarios.busy_own_host,
@@ -313,7 +313,7 @@ REMOVALS = {
     "freed connection": Removal(
         scenarios.dead_sessions_fill_host,
         "mean delay",
-        Patch(silence._must_preempt, "if not (is_wanted", "if True or (is_wanted"),
+        Patch(silence._must_preempt, "if not (is_requested", "if True or (is_requested"),
     ),
     "reported hangs": Removal(
         scenarios.shared_host_hangs,
