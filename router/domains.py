@@ -55,7 +55,7 @@ class Domains:
         waiting = self.list_waiting()
 
         def has_mail(class_id: str) -> bool:
-            return class_id in waiting or self._backlogs.here(class_id) > 0
+            return class_id in waiting or self._backlogs.count_stored(class_id) > 0
 
         idle, expendable = self._sort_links(has_mail, now)
         for hop in expendable:

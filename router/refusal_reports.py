@@ -98,5 +98,5 @@ class RefusalReports:
     def _forget_changed(self, changes: RoutingChanges, class_id: str) -> RoutingChanges:
         """Discard the cached view of a class if its routes have changed, and return `changes`."""
         if changes.routes_changed:
-            self._views.forget_class(class_id)
+            self._views.invalidate_class(class_id)
         return changes

@@ -76,7 +76,7 @@ class Backlogs:
         else:
             self._own.pop(class_id, None)
 
-    def here(self, class_id: str) -> int:
+    def count_stored(self, class_id: str) -> int:
         """Return how many messages of a class this node stores."""
         return self._own.get(class_id, 0)
 
@@ -92,7 +92,7 @@ class Backlogs:
 
     def count_waiting(self, class_id: str) -> int:
         """Return how many messages of a class this node stores and is not sending now."""
-        return max(0, self.here(class_id) - self.read_traffic(class_id).inflight)
+        return max(0, self.count_stored(class_id) - self.read_traffic(class_id).inflight)
 
     def count_excess(self, class_id: str, now: float) -> int:
         """Return how many waiting messages of a class will not leave within a second. At least one waits."""
@@ -134,7 +134,7 @@ class Backlogs:
             traffic = self.read_traffic(class_id)
             load = ClassLoad(
                 class_id,
-                self.here(class_id),
+                self.count_stored(class_id),
                 0,
                 ingress_mmps=round(1000 * ingress_mps.get(class_id, 0.0)),
                 exit_mmps=round(1000 * traffic.delivered.read(now)),
@@ -166,7 +166,7 @@ class Backlogs:
                 peer = PeerLoad(node.load, {item.class_id: item for item in node.load.classes})
             self._peers[node.node_id] = peer
 
-    def there(self, node_id: str, class_id: str) -> ClassLoad:
+    def get_peer_load(self, node_id: str, class_id: str) -> ClassLoad:
         """Return what another node has last advertised about a class."""
         peer = self._peers.get(node_id)
         return peer.classes.get(class_id, NO_LOAD) if peer is not None else NO_LOAD
@@ -177,11 +177,11 @@ class Backlogs:
 
     def get_age_elsewhere_s(self, class_id: str) -> float:
         """Return the longest time for which mail of a class has waited for its turn at another node."""
-        return max((self.there(node_id, class_id).line_ms for node_id in self._peers), default=0) / 1000
+        return max((self.get_peer_load(node_id, class_id).line_ms for node_id in self._peers), default=0) / 1000
 
     def sum_here(self, class_id: str, now: float) -> Total:
         """Return this node's backlog of a class, and the rate of its exits."""
-        return Total(self.here(class_id), self.read_traffic(class_id).delivered.read(now))
+        return Total(self.count_stored(class_id), self.read_traffic(class_id).delivered.read(now))
 
     def sum_cluster(self, class_id: str, now: float) -> Total:
         """Return the whole cluster's backlog of a class, and the rate of all its exits."""

@@ -72,7 +72,7 @@ class Credits:
         pause_s = min(pause_s, self._estimate_busy_s(view, query, waiting, now))
         latencies_s = [link.latency.typical or 0.0 for link in view.exits if link.in_service]
         wait_s = self._backlogs.count_waiting(class_id) / (traffic.leaving_mps(now) + 1) + min(latencies_s, default=0.0)
-        return Credit(backlog=self._backlogs.here(class_id), count=count, pause_s=pause_s, wait_s=wait_s)
+        return Credit(backlog=self._backlogs.count_stored(class_id), count=count, pause_s=pause_s, wait_s=wait_s)
 
     def _estimate_busy_s(self, view: ClassView, query: RouteQuery, waiting: int, now: float) -> float:
         """Return how long the exits that take a peer's mail need for all waiting mail; infinity if there are none.
@@ -108,7 +108,7 @@ class Credits:
         second (`mmps`).
         """
         class_id = view.destination.class_id
-        peer_load = self._backlogs.there(link.hop.name, class_id)
+        peer_load = self._backlogs.get_peer_load(link.hop.name, class_id)
         peer_leaving_mps = (peer_load.exit_mmps + peer_load.onward_mmps) / 1000
         peer_has_backlog = peer_load.waiting_count > BUSY_S * (peer_leaving_mps + 1)
         if not peer_has_backlog:

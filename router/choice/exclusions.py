@@ -36,7 +36,7 @@ class RoutingMode(enum.StrEnum):
 class ExclusionReason:
     """One thing that can keep mail from a hop, and what follows from it. `router.choice.gate` lists the reasons."""
 
-    words: str
+    text: str
     """What operators are told about the hop. `{}` stands for the detail of an exclusion."""
     verdict: CandidateVerdict
     """The verdict that the routing table shows."""
@@ -63,4 +63,4 @@ class Exclusion:
     """The streak of refusals for which the exit is suspended, if that is the reason."""
 
     def __str__(self) -> str:
-        return self.reason.words.format(self.detail)
+        return self.reason.text.format(self.detail)

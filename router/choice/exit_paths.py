@@ -68,7 +68,7 @@ def build_local_path(context: RoutingContext, link: MeasuredLink) -> ExitPath:
 
 def may_wait_for(context: RoutingContext, link: MeasuredLink) -> bool:
     """Return True if a message may use a link of this node, now or in a moment."""
-    return build_local_path(context, link).is_open() if context.exclusions else link.in_service
+    return build_local_path(context, link).is_eligible() if context.exclusions else link.in_service
 
 
 def list_refusing(context: RoutingContext) -> tuple[str, ...]:

@@ -148,7 +148,7 @@ def refine_by_suspensions(context: RoutingContext, answer: NoHop) -> NoHop:
     if streaks:
         return wait_for_suspensions(streaks)
     if context.query.declined_by and not any(
-        path.is_open(gate.TRANSIENT_REASONS) for path in exit_paths.list_paths(context)
+        path.is_eligible(gate.TRANSIENT_REASONS) for path in exit_paths.list_paths(context)
     ):
         return NoHop(Obstacle.DECLINED, context.query.declined_by[0].id)
     return answer

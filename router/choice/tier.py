@@ -56,7 +56,7 @@ class ExitPath:
         """Whether the message is excluded from the path for a reason that holds at every node."""
         return any(exclusion.reason.at_every_node for exclusion in self.exclusions)
 
-    def is_open(self, despite: Collection[ExclusionReason] = ()) -> bool:
+    def is_eligible(self, despite: Collection[ExclusionReason] = ()) -> bool:
         """Return True if the path is worth waiting for: it is at most busy, or excluded for reasons in `despite`."""
         return self.link.in_service and all(
             exclusion.reason.is_busy or exclusion.reason in despite for exclusion in self.exclusions
@@ -64,7 +64,7 @@ class ExitPath:
 
     def works(self, despite: Collection[ExclusionReason] = ()) -> bool:
         """Return True if the path is worth waiting for, and its first hop needs no probe after a failure."""
-        return self.link.usable and self.is_open(despite)
+        return self.link.usable and self.is_eligible(despite)
 
     def avoids(self, hops: Collection[Hop], first_hops: Collection[Hop] = ()) -> bool:
         """Return True if the path neither begins nor ends at one of `hops`, and begins at none of `first_hops`."""

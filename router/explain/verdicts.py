@@ -199,7 +199,7 @@ def _explain_by_scores(decided: DecidedCase, link: MeasuredLink) -> str:
     reliability = link.estimate_reliability(now)
     if availability < reliability:
         return f"its availability is only {availability:.0%}"
-    source = ", with the reports of other nodes" if reliability < link.reliability.at(now) else ""
+    source = ", with the reports of other nodes" if reliability < link.reliability.estimate(now) else ""
     return f"its reliability is only {reliability:.0%}{source}"
 
 

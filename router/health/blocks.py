@@ -35,7 +35,7 @@ class Block:
 class _TestSchedule:
     """When one blocked exit was last tested, and how much of the domain's mail has bypassed it since."""
 
-    tested_at: float
+    last_test_at: float
     diverted_count: int = 0
     diverted_at: float = -math.inf
 
@@ -65,7 +65,7 @@ class Blocks:
             hop
             for domain in domains
             for hop, schedule in self.by_domain.get(domain, {}).items()
-            if schedule.diverted_count < DIVERTED_COUNT or now < schedule.tested_at + TEST_PAUSE_S
+            if schedule.diverted_count < DIVERTED_COUNT or now < schedule.last_test_at + TEST_PAUSE_S
         }
 
     def list_recently_bypassed(self, domains: Collection[str], now: float) -> set[Hop]:
@@ -87,7 +87,7 @@ class Blocks:
             schedules = self.by_domain.get(domain, {})
             for blocked, schedule in schedules.items():
                 if blocked == hop:
-                    schedule.tested_at = now
+                    schedule.last_test_at = now
                     schedule.diverted_count = 0
                 else:
                     schedule.diverted_count += 1

@@ -35,20 +35,20 @@ class DeferredSender:
     address: str
     reply: str = ""
     deferred_at: float = 0.0
-    is_deferred: dict[str, bool] = field(default_factory=dict)
+    deferred_by_message: dict[str, bool] = field(default_factory=dict)
     """Whether the last attempt of each message was deferred, by its id, oldest first."""
     pause: Pause = field(default_factory=Pause)
 
     @property
     def is_paced(self) -> bool:
         """Whether at least `DEFERRED_MIN` of the sender's latest messages were deferred, and more than half of them."""
-        count = sum(self.is_deferred.values())
-        return count >= DEFERRED_MIN and 2 * count > len(self.is_deferred)
+        count = sum(self.deferred_by_message.values())
+        return count >= DEFERRED_MIN and 2 * count > len(self.deferred_by_message)
 
     def add(self, message: str, *, is_deferred: bool) -> None:
-        self.is_deferred[message] = is_deferred
-        if len(self.is_deferred) > MESSAGES_MAX:
-            del self.is_deferred[next(iter(self.is_deferred))]
+        self.deferred_by_message[message] = is_deferred
+        if len(self.deferred_by_message) > MESSAGES_MAX:
+            del self.deferred_by_message[next(iter(self.deferred_by_message))]
 
 
 def blames_sender_or_content(reading: Reading | None) -> bool:
@@ -85,7 +85,7 @@ class DeferredSenders:
         record = self._senders.setdefault((hop.id, build_sender_key(sender)), DeferredSender(sender))
         record.reply = reply
         record.deferred_at = now
-        if not is_repeat or all(record.is_deferred.values()):
+        if not is_repeat or all(record.deferred_by_message.values()):
             record.add(message, is_deferred=True)
         if record.is_paced:
             self.paced_domains.add(hop.id)

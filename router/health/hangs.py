@@ -119,7 +119,7 @@ class HangDetector:
     """When the hop's latency last changed suddenly. Earlier messages cannot be judged by its new one."""
     _pause: Pause = field(default_factory=Pause)
     """The wait until a message that has another hop tests the ejected one."""
-    _test_at: float = -math.inf
+    _next_test_at: float = -math.inf
     """From when an unresponsive hop may get its next message, even one that has no other hop."""
     _test_count: int = 0
     """How many tests this node has begun. Other nodes put off their own when it grows."""
@@ -153,7 +153,7 @@ class HangDetector:
 
     def get_test_at(self, *, is_last_exit: bool = False) -> float:
         """Return when a message may test the ejected hop. One that has no other hop may do so sooner."""
-        return self._test_at if is_last_exit else self._pause.until
+        return self._next_test_at if is_last_exit else self._pause.until
 
     @property
     def times(self) -> HangTimes:
@@ -175,7 +175,7 @@ class HangDetector:
         if began >= self._answered_attempt_began_at:
             self._silent_since = min(self._silent_since, began)
         if self.is_ejected:
-            self._test_at = max(now, began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - self._ejected_at)))
+            self._next_test_at = max(now, began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - self._ejected_at)))
 
     def note_unanswered(self, message: str, began: float, reliability: float, now: float) -> None:
         """Count an unanswered message against the hop, and eject the hop if this has happened repeatedly."""
@@ -300,7 +300,7 @@ class HangDetector:
     def make_test_due(self, now: float) -> None:
         """Let the next message test the ejected hop, because the hop may have recovered."""
         self._pause.end(now)
-        self._test_at = min(self._test_at, now)
+        self._next_test_at = min(self._next_test_at, now)
 
     def _readmit(self, now: float) -> None:
         """Use a hop again that seemed to hang. Until `forget` is called, one more hang takes it out for longer."""
@@ -328,7 +328,7 @@ class HangDetector:
         self.state = HangState.UNRESPONSIVE
         self._ejected_at = now
         self._counted_at = now
-        self._test_at = now
+        self._next_test_at = now
         self._timely_count = 0
         self._late_s = 0.0
         self._pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)

@@ -52,7 +52,7 @@ class BurstState(enum.Enum):
 class RefusalBurst:
     """Tracks the refusals that one exit may have given to good mail.
 
-    All times are monotonic seconds. `first_at` is always the time at which the exit first refused the message.
+    All times are monotonic seconds. `first_refused_at` is always the time at which the exit first refused the message.
     """
 
     def __init__(self) -> None:
@@ -82,10 +82,10 @@ class RefusalBurst:
 
     # -- what the exit does --------------------------------------------------------------------------------------------
 
-    def note_refused(self, new_count: int, first_at: float, now: float) -> None:
+    def note_refused(self, new_count: int, first_refused_at: float, now: float) -> None:
         """Record a refusal. `new_count` is the number of messages or recipients that had not been refused before."""
         self._is_refusing = True
-        self._add_first_refusals(new_count, first_at)
+        self._add_first_refusals(new_count, first_refused_at)
         self._count(RefusalCounts(refused=new_count), now)
         self._new_in_a_row += new_count
         if new_count and self._new_in_a_row >= BURST_REFUSALS_MIN:
@@ -96,10 +96,10 @@ class RefusalBurst:
             -BURST_REFUSALS_MIN:
         ]
 
-    def pace(self, delivery: Hashable, first_at: float) -> None:
+    def pace(self, delivery: Hashable, first_refused_at: float) -> None:
         """Pace the retries of a message that was refused again, if the exit has accepted other mail meanwhile."""
-        has_recovered = self.get_state(first_at) is not BurstState.AWAITING_RECOVERY
-        if has_recovered and self._accepted_at > first_at and len(self._paced) < PACED_MAX:
+        has_recovered = self.get_state(first_refused_at) is not BurstState.AWAITING_RECOVERY
+        if has_recovered and self._accepted_at > first_refused_at and len(self._paced) < PACED_MAX:
             self._paced.add(delivery)
 
     def note_accepted(self, began: float) -> None:
@@ -142,43 +142,45 @@ class RefusalBurst:
         """Whether mail waits that the exit has refused again after it accepted other mail."""
         return bool(self._paced)
 
-    def get_state(self, first_at: float) -> BurstState:
-        """Return how far the exit has been observed for a message that it first refused at `first_at`."""
+    def get_state(self, first_refused_at: float) -> BurstState:
+        """Return how far the exit has been observed for a message that it first refused at `first_refused_at`."""
         if not self._recovery_count:
             return BurstState.AWAITING_RECOVERY
-        observed_since = max(self._first_recovery_at, first_at)
+        observed_since = max(self._first_recovery_at, first_refused_at)
         if self._recovery_count >= BURST_REFUSALS_MIN and self._accepted_at >= observed_since + SOFT_BOUNCE_S:
             return BurstState.CONFIRMED
         return BurstState.OBSERVING
 
-    def covers(self, first_at: float) -> bool:
-        """Return True if a refusal at `first_at` was part of a burst."""
-        has_many_refusals = self._has_first_refusals(BURST_REFUSALS_MIN, since=first_at - BURST_WINDOW_S)
-        was_lately_refuted = self._refuted_at >= first_at - SOFT_BOUNCE_S
+    def covers(self, first_refused_at: float) -> bool:
+        """Return True if a refusal at `first_refused_at` was part of a burst."""
+        has_many_refusals = self._has_first_refusals(BURST_REFUSALS_MIN, since=first_refused_at - BURST_WINDOW_S)
+        was_lately_refuted = self._refuted_at >= first_refused_at - SOFT_BOUNCE_S
         return has_many_refusals or was_lately_refuted
 
-    def is_isolated(self, first_at: float) -> bool:
-        """Return True if the exit has refused no other message shortly before `first_at`, or since."""
-        return not self._has_first_refusals(2, first_at - ISOLATION_WINDOW_S)
+    def is_isolated(self, first_refused_at: float) -> bool:
+        """Return True if the exit has refused no other message shortly before `first_refused_at`, or since."""
+        return not self._has_first_refusals(2, first_refused_at - ISOLATION_WINDOW_S)
 
     def _has_first_refusals(self, count: int, since: float) -> bool:
         """Return True if `count` messages were first refused after `since`, or after the exit's last acceptance."""
         oldest_at = self._first_refusals_at[-count]
         return oldest_at >= since or oldest_at > self._accepted_at
 
-    def is_capped_again(self, first_at: float) -> bool:
-        """Return True if a new refusal means that the cap, which had room after `first_at`, has filled up again."""
-        return self.is_refuted_since(first_at) and self.get_state(first_at) is BurstState.AWAITING_RECOVERY
+    def is_capped_again(self, first_refused_at: float) -> bool:
+        """Return True if a new refusal means that the cap has had room since the first one, and is full again."""
+        return (
+            self.is_refuted_since(first_refused_at) and self.get_state(first_refused_at) is BurstState.AWAITING_RECOVERY
+        )
 
-    def is_refuted_since(self, first_at: float) -> bool:
-        """Return True if the exit has accepted a previously refused message after `first_at`."""
-        return self._refuted_at > first_at
+    def is_refuted_since(self, first_refused_at: float) -> bool:
+        """Return True if the exit has accepted a previously refused message after `first_refused_at`."""
+        return self._refuted_at > first_refused_at
 
     # -- retries -------------------------------------------------------------------------------------------------------
 
-    def try_retry(self, delivery: Hashable, first_at: float, now: float) -> bool:
+    def try_retry(self, delivery: Hashable, first_refused_at: float, now: float) -> bool:
         """Return True if a refused message may be retried now. A paced retry begins the next pause for all others."""
-        if self.get_state(first_at) is BurstState.CONFIRMED:
+        if self.get_state(first_refused_at) is BurstState.CONFIRMED:
             self._paced.discard(delivery)
         if delivery not in self._paced:
             return True

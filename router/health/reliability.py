@@ -128,7 +128,7 @@ class Reliability:
     def count(self, now: float) -> DecayedCounts:
         return self._counts.age(now - self._counted_at)
 
-    def at(self, now: float) -> float:
+    def estimate(self, now: float) -> float:
         """Return the share of the attempts that succeed, from 0 to 1. A streak of failures lowers it quickly."""
         if not self._counts.has_recurred:
             return 1.0

@@ -25,10 +25,10 @@ class DomainHang:
 
     first_message: str
     since: float
-    seen_at: float
+    last_timeout_at: float
     is_silent: bool = False
-    tested_at: float = -math.inf
-    test_at: float = -math.inf
+    last_test_at: float = -math.inf
+    next_test_at: float = -math.inf
     """When the next test is due."""
 
     def is_current(self, returned_at: float, now: float) -> bool:
@@ -37,7 +37,7 @@ class DomainHang:
         That timeout must be within two gaps between tests, and after `returned_at`, when the host's last ejection
         ended.
         """
-        return self.is_silent and self.seen_at > max(returned_at, now - 2 * TEST_GAP_MAX_S)
+        return self.is_silent and self.last_timeout_at > max(returned_at, now - 2 * TEST_GAP_MAX_S)
 
 
 @dataclass(slots=True)
@@ -71,19 +71,19 @@ class SilentDomains:
         """Count an unanswered message. The gaps between the tests of its domain grow as for an ejected host."""
         hang = self.hangs.setdefault(build_domain_key(domains), DomainHang(message, now, now))
         hang.is_silent |= message != hang.first_message
-        hang.seen_at = now
-        if began >= hang.tested_at:
-            hang.test_at = began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - hang.since))
+        hang.last_timeout_at = now
+        if began >= hang.last_test_at:
+            hang.next_test_at = began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - hang.since))
         if len(self.hangs) > DOMAINS_MAX:
             del self.hangs[next(iter(self.hangs))]
 
     def note_begin(self, domains: str, now: float) -> None:
         """Record that a message is sent. If its domain is silent, the next one waits for its result."""
         if (hang := self.find(domains)) is not None:
-            hang.tested_at = now
-            hang.test_at = now + TEST_GAP_MAX_S
+            hang.last_test_at = now
+            hang.next_test_at = now + TEST_GAP_MAX_S
 
-    def note_end(self, domains: str, now: float) -> None:
+    def note_answered(self, domains: str, now: float) -> None:
         """Record that an attempt has ended otherwise than in silence."""
         name = build_domain_key(domains)
         hang = self.hangs.pop(name, None)
@@ -92,7 +92,7 @@ class SilentDomains:
             self._recovered_at[name] = now
 
     def forget_old(self, now: float) -> None:
-        self.hangs = {name: hang for name, hang in self.hangs.items() if now - hang.seen_at < KEPT_S}
+        self.hangs = {name: hang for name, hang in self.hangs.items() if now - hang.last_timeout_at < KEPT_S}
 
 
 def build_domain_key(domains: str) -> str:

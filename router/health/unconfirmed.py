@@ -69,13 +69,13 @@ class UnconfirmedRefusals:
         """Record that the exit has begun to refuse everything."""
         self.pause = Pause(PAUSE_FIRST_S, now + PAUSE_FIRST_S)
 
-    def decide_retry(self, refused_key: str, first_at: float, now: float, *, exit_works: bool) -> RetryDecision:
+    def decide_retry(self, refused_key: str, first_refused_at: float, now: float, *, exit_works: bool) -> RetryDecision:
         """Decide whether to resend, keep or bounce a message. SEND uses up one of the allowed retries.
 
         `refused_key` is the refused recipient or message id. `exit_works` is True if the exit has accepted mail since
-        it first refused the message, at `first_at`.
+        it first refused the message, at `first_refused_at`.
         """
-        match self._get_state(refused_key, first_at, exit_works=exit_works):
+        match self._get_state(refused_key, first_refused_at, exit_works=exit_works):
             case Confirmation.REFUTED:
                 return RetryDecision.SEND
             case Confirmation.CONFIRMED:
@@ -100,12 +100,12 @@ class UnconfirmedRefusals:
         self.refuted_before = now
         self.refused_again.clear()
 
-    def _get_state(self, refused_key: str, first_at: float, *, exit_works: bool) -> Confirmation:
-        if first_at <= self.refuted_before:
+    def _get_state(self, refused_key: str, first_refused_at: float, *, exit_works: bool) -> Confirmation:
+        if first_refused_at <= self.refuted_before:
             return Confirmation.REFUTED
         # A message that was itself refused again does not have to wait for `CHECKS_COUNT` others.
         confirmed_before = self.refused_again.get(refused_key, self.confirmed_before)
-        if first_at <= confirmed_before:
+        if first_refused_at <= confirmed_before:
             return Confirmation.CONFIRMED
         return Confirmation.CHECKING if exit_works else Confirmation.UNTESTED
 

@@ -179,7 +179,7 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         hop=link.hop.id,
         status=status,
         availability_permille=round(1000 * link.availability.at(now)),
-        reliability_permille=round(1000 * link.reliability.at(now)),
+        reliability_permille=round(1000 * link.reliability.estimate(now)),
         capacity_mmps=round(1000 * link.effective_capacity_mps(now)) if carries_mail else 0,
         latency_us=round(1e6 * (link.latency.typical or 0.0)),
         distance=link.distance,
@@ -221,7 +221,7 @@ def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Lev
     return Levels(
         status,
         availability=round(link.availability.at(now) / settings.advertise_level),
-        reliability=round(link.reliability.at(now) / settings.advertise_level),
+        reliability=round(link.reliability.estimate(now) / settings.advertise_level),
         capacity_mps=_follow(before.capacity_mps, link.effective_capacity_mps(now), capacity_ratio),
         latency_s=_follow(before.latency_s, latency_s, ESTIMATE_RATIO),
         distance=link.distance,

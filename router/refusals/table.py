@@ -84,20 +84,20 @@ class Situation:
 
     reading: Reading
     evidence: ExitEvidence
-    alternative: bool
+    has_alternative_exit: bool
     """True if another exit could take the message now."""
-    observed: bool
+    was_observed: bool
     """True if the same reply is considered a second time, after `Treatment.OBSERVE`."""
     client_waits: bool
     """True if a client whose sender may be forged is still connected. Refusing it now avoids backscatter later."""
-    repeated: bool
+    refused_last_attempt: bool
     """True if the exit has refused the previous attempt too."""
 
     def always(self) -> bool:
         return True
 
     def has_alternative(self) -> bool:
-        return self.alternative
+        return self.has_alternative_exit
 
     def is_ignored_by_limiter(self) -> bool:
         """Return True if pacing would not help, because the limiter ignores what strangers cause."""
@@ -111,23 +111,23 @@ class Situation:
 
     def fits_elsewhere(self) -> bool:
         """Return True if the exit permanently refuses the size of the message, and another exit takes that size."""
-        return self.reading.permanent and self.alternative
+        return self.reading.permanent and self.has_alternative_exit
 
     def needs_second_opinion(self) -> bool:
         """Return True if another exit may take mail that this one keeps deferring, or whose domain it refuses."""
         reading = self.reading
-        keeps_deferring = self.repeated and not reading.permanent and not reading.names_full_mailbox
+        keeps_deferring = self.refused_last_attempt and not reading.permanent and not reading.names_full_mailbox
         if reading.stage is Stage.RCPT:
-            return self.alternative and (keeps_deferring or self.evidence.may_refuse_domain)
+            return self.has_alternative_exit and (keeps_deferring or self.evidence.may_refuse_domain)
         gives_no_reason = reading.about is About.UNKNOWN and not reading.hints_at_verdict
-        return self.alternative and keeps_deferring and gives_no_reason
+        return self.has_alternative_exit and keeps_deferring and gives_no_reason
 
     def is_current_5yz(self) -> bool:
         """Return True for a 5yz reply that may be acted on: it has just come, or the client still waits for it.
 
         A reply from before `Treatment.OBSERVE` is otherwise too old to compare with mail that was accepted since.
         """
-        return self.reading.permanent and (self.client_waits or not self.observed)
+        return self.reading.permanent and (self.client_waits or not self.was_observed)
 
     def is_credible_5yz(self) -> bool:
         """Return True for a current 5yz reply from a host that shows no sign of an outage or a cap."""
@@ -155,7 +155,7 @@ class Situation:
 
     def may_prove_healthy_soon(self) -> bool:
         """Return True if a client still waits, and other mail may show within seconds that the exit works."""
-        return self.exit_seems_healthy() and self.client_waits and not self.observed
+        return self.exit_seems_healthy() and self.client_waits and not self.was_observed
 
     def is_confirmed(self) -> bool:
         """Return True for a credible 5yz reply to a retry, if the host has accepted comparable mail in between."""
@@ -173,11 +173,11 @@ class Situation:
 
     def can_fail_over(self) -> bool:
         """Return True if a failover is allowed, and another exit is available for it."""
-        return self.may_fail_over() and self.alternative
+        return self.may_fail_over() and self.has_alternative_exit
 
     def should_observe_first(self) -> bool:
         """Return True if a message could fail over, but other mail may soon show that its recipient is the cause."""
-        cannot_observe = self.observed or self.client_waits
+        cannot_observe = self.was_observed or self.client_waits
         is_unclear = self.reading.stage is Stage.RCPT and not self.evidence.suspended
         return self.can_fail_over() and is_unclear and not cannot_observe
 
@@ -242,28 +242,28 @@ def decide(
     reading: Reading,
     evidence: ExitEvidence,
     *,
-    alternative: bool,
-    observed: bool = False,
+    has_alternative_exit: bool,
+    was_observed: bool = False,
     client_waits: bool = False,
-    repeated: bool = False,
+    refused_last_attempt: bool = False,
 ) -> Treatment:
     """Return the treatment in the first row of `TABLE` that applies. `Situation` describes the arguments."""
-    situation = Situation(reading, evidence, alternative, observed, client_waits, repeated)
+    situation = Situation(reading, evidence, has_alternative_exit, was_observed, client_waits, refused_last_attempt)
     return next(row.treatment for row in TABLE if reading.about in row.about and row.condition(situation))
 
 
-def decide_at_mx(reading: Reading, *, alternative: bool = False, age_s: float = 0.0) -> Treatment:
+def decide_at_mx(reading: Reading, *, has_alternative_exit: bool = False, age_s: float = 0.0) -> Treatment:
     """Decide what happens to a message that an MX host has refused.
 
     An MX host is authoritative for the recipient, so its reply is taken as it is, unless it names a limit or blames
-    this node's IP address. `alternative` is True if the message could leave from another address now
+    this node's IP address. `has_alternative_exit` is True if the message could leave from another address now
     (`router.choice.direct`). `age_s` is the time since the message first got a 5yz reply that blamed the address.
     """
     if reading.about in ABOUT_A_LIMIT:
-        return decide(reading, ExitEvidence(), alternative=False)
+        return decide(reading, ExitEvidence(), has_alternative_exit=False)
     if not blames_address(reading):
         return Treatment.BOUNCE if reading.permanent else Treatment.DEFER
-    if alternative:
+    if has_alternative_exit:
         return Treatment.ELSEWHERE
     return Treatment.BOUNCE if reading.permanent and age_s >= SOFT_BOUNCE_S else Treatment.DEFER
 

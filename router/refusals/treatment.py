@@ -43,11 +43,11 @@ class RefusedMessage:
     """The facts about an attempt that has got negative replies."""
 
     hop_id: str
-    refusals: Mapping[Reading, ExitEvidence]
+    evidence_by_reading: Mapping[Reading, ExitEvidence]
     """Each different negative reply, with the evidence from the host's other mail."""
-    readings: Sequence[Reading | None]
+    recipient_readings: Sequence[Reading | None]
     """The reading for each recipient, in order. It is None for a recipient that was not refused."""
-    replies: Mapping[Reading, str] = field(default_factory=dict)
+    reply_texts: Mapping[Reading, str] = field(default_factory=dict)
     """The text of each negative reply, for a later bounce."""
     kind: OutcomeKind = OutcomeKind.MESSAGE_REFUSED
     """How the attempt has ended. ACCEPTED means that the host has taken the message for some recipients."""
@@ -70,7 +70,7 @@ class RefusedMessage:
     @property
     def has_verdict(self) -> bool:
         """Whether this host has refused the content, now or earlier."""
-        return self.had_verdict or any(reading.is_verdict for reading in filter(None, self.readings))
+        return self.had_verdict or any(reading.is_verdict for reading in filter(None, self.recipient_readings))
 
 
 class Exits(Protocol):
@@ -141,22 +141,24 @@ def _drop_link_failures(message: RefusedMessage) -> RefusedMessage:
     """Keep only the replies about the transaction, without those that refuse the session, such as a failed login."""
     if message.kind in (OutcomeKind.ACCEPTED, OutcomeKind.MESSAGE_REFUSED):
         return message
-    refusals = {}
-    for reading, evidence in message.refusals.items():
+    evidence_by_reading = {}
+    for reading, evidence in message.evidence_by_reading.items():
         refuses_transaction = reading.permanent and reading.stage is not Stage.CONNECT
         blocks_our_ip = message.is_at_mx and blames_address(reading)
         states_reason = blocks_our_ip or reading.about in ABOUT_A_LIMIT | ABOUT_THE_MESSAGE
         if refuses_transaction or (states_reason and message.kind is OutcomeKind.HOP_TEMPFAIL):
-            refusals[reading] = evidence
-    return replace(message, refusals=refusals)
+            evidence_by_reading[reading] = evidence
+    return replace(message, evidence_by_reading=evidence_by_reading)
 
 
 def _apply_mx_rules(message: RefusedMessage, exits: Exits) -> Treatments:
     """Apply the rules for MX hosts. Another exit can help only if a reply blames this node's IP address."""
-    can_bypass = any(exits.has_alternative(reading.about) for reading in filter(blames_address, message.refusals))
+    can_bypass = any(
+        exits.has_alternative(reading.about) for reading in filter(blames_address, message.evidence_by_reading)
+    )
     return {
-        reading: decide_at_mx(reading, alternative=can_bypass, age_s=evidence.age_s)
-        for reading, evidence in message.refusals.items()
+        reading: decide_at_mx(reading, has_alternative_exit=can_bypass, age_s=evidence.age_s)
+        for reading, evidence in message.evidence_by_reading.items()
     }
 
 
@@ -168,15 +170,15 @@ def _use_accepted_recipients(message: RefusedMessage) -> RefusedMessage:
     """
     if message.kind is not OutcomeKind.ACCEPTED:
         return message
-    refusals = {}
-    for reading, evidence in message.refusals.items():
-        is_in_burst = evidence.is_in_burst or _are_close_together(message.readings, reading)
-        may_be_capped = is_in_burst or reading in message.readings[-1:]
+    evidence_by_reading = {}
+    for reading, evidence in message.evidence_by_reading.items():
+        is_in_burst = evidence.is_in_burst or _are_close_together(message.recipient_readings, reading)
+        may_be_capped = is_in_burst or reading in message.recipient_readings[-1:]
         is_of_recipient = reading.about is About.UNKNOWN and reading.stage is Stage.RCPT
-        refusals[reading] = ExitEvidence(
+        evidence_by_reading[reading] = ExitEvidence(
             accepted_comparable=is_of_recipient and not may_be_capped, accepted_other_mail=True
         )
-    return replace(message, refusals=refusals)
+    return replace(message, evidence_by_reading=evidence_by_reading)
 
 
 def _keep_at_host(message: RefusedMessage) -> Treatments:
@@ -192,12 +194,12 @@ def _apply_table(message: RefusedMessage, has_alternative: Callable[[About], boo
         reading: decide(
             reading,
             evidence,
-            alternative=has_alternative(reading.about),
-            observed=message.is_observed,
+            has_alternative_exit=has_alternative(reading.about),
+            was_observed=message.is_observed,
             client_waits=message.client_waits,
-            repeated=message.is_repeated,
+            refused_last_attempt=message.is_repeated,
         )
-        for reading, evidence in message.refusals.items()
+        for reading, evidence in message.evidence_by_reading.items()
     }
 
 
@@ -222,7 +224,7 @@ def _bounce_if_all_deny_relaying(message: RefusedMessage, exits: Exits) -> Treat
 
     Otherwise mail for a dead domain would go on to a spare host for ever, since that gets no mail to compare it with.
     """
-    denials = [reading for reading in message.refusals if reading.denies_relaying]
+    denials = [reading for reading in message.evidence_by_reading if reading.denies_relaying]
     if not denials or not {message.hop_id, *message.refusers}.issuperset(exits.list_costs()):
         return {}
     without_alternative = _apply_table(message, lambda _about: False)
@@ -293,9 +295,9 @@ def _try_failover(treatments: Treatments, exits: Exits) -> bool:
 
 def _build_objection(message: RefusedMessage, objected: Treatments) -> Objection:
     """Build the record of this host's objection. It is *final* if the table would bounce the message."""
-    reply = next((text for reading, text in message.replies.items() if reading in objected), "")
+    reply = next((text for reading, text in message.reply_texts.items() if reading in objected), "")
     is_final = set(objected.values()) == {Treatment.BOUNCE}
-    objected_evidence = [message.refusals[reading] for reading in objected]
+    objected_evidence = [message.evidence_by_reading[reading] for reading in objected]
     in_run = any(evidence.refuses_all or evidence.is_in_burst for evidence in objected_evidence)
     return Objection(message.hop_id, reply, is_final, in_run, message.age_s)
 
@@ -332,9 +334,9 @@ def _list_without_failover(treatments: Treatments) -> list[Reading]:
     return [reading for reading, treatment in treatments.items() if treatment in NO_FAILOVER]
 
 
-def _are_close_together(readings: Sequence[Reading | None], reading: Reading) -> bool:
+def _are_close_together(recipient_readings: Sequence[Reading | None], reading: Reading) -> bool:
     """Return True if `BURST_REFUSALS_MIN` recipients within a span of `BURST_SPAN_RECIPIENTS` have got `reading`."""
-    indexes = [index for index, other in enumerate(readings) if other == reading]
+    indexes = [index for index, other in enumerate(recipient_readings) if other == reading]
     spans = zip(indexes, indexes[BURST_REFUSALS_MIN - 1 :], strict=False)
     return any(last - first < BURST_SPAN_RECIPIENTS for first, last in spans)
 

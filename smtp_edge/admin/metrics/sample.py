@@ -174,7 +174,7 @@ def _read_hop(link: MeasuredLink, state: HopState, now: float) -> HopSample:
         name=link.label,
         up=float(state in (HopState.UP, HopState.STANDBY)),
         availability=link.availability.at(now),
-        reliability=link.reliability.at(now),
+        reliability=link.reliability.estimate(now),
         capacity_mps=link.capacity_mps(now),
         latency_s=link.latency.typical,
         inflight=link.open_count,

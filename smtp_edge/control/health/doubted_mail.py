@@ -63,7 +63,7 @@ def awaits_bounce(context: Context, mail: RefusedDelivery) -> bool:
     if note is None or not note.reading.permanent or note.reading.about is About.SENDER:
         return False
     age_s = (context.clock() - (note.since or mail.received_at)).total_seconds()
-    refusal = Refusal(message="", sender="", reading=note.reading, reply="", first_at=context.now() - age_s)
+    refusal = Refusal(message="", sender="", reading=note.reading, reply="", first_refused_at=context.now() - age_s)
     # A host that has accepted the other recipients of a message is not among those that have refused it.
     hops = map(Hop.parse, mail.wait.refusers or filter(None, [mail.last_hop]))
     return age_s < OVERDUE_S and any(_seems_to_work(context, hop, mail.class_id, refusal) for hop in hops)
@@ -75,5 +75,7 @@ def _seems_to_work(context: Context, hop: Hop, class_id: str, refusal: Refusal) 
     evidence = observer.gather_evidence(hop, class_id, refusal)
     if evidence.refuses_all or evidence.may_have_cap or observer.refuses_all(hop):
         return False
-    has_accepted = evidence.accepted_other_mail or observer.find_success_elsewhere(hop, class_id) > refusal.first_at
+    has_accepted = (
+        evidence.accepted_other_mail or observer.find_success_elsewhere(hop, class_id) > refusal.first_refused_at
+    )
     return has_accepted or evidence.age_s < UNTESTED_S

@@ -60,22 +60,22 @@ def is_large_part(claim: Claim) -> bool:
 def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: float, at: datetime) -> Refusal:
     """Build the router's record of an exit's negative reply to a delivery. `reading` is what the reply means.
 
-    If the exit has refused the delivery before, the stored history supplies when it first did so (`first_at`), and
-    whether it was refusing all other mail too (`in_run`). The router needs both to tell a bad message from a faulty
+    If the exit has refused the delivery before, the stored history supplies when it first did so (`first_refused_at`),
+    and whether it was refusing all other mail too (`in_run`). The router needs both to tell a bad message from a faulty
     exit. `now` and `at` are the present time on the monotonic clock and on the wall clock.
     """
     note = claim.delivery.wait.refusal
-    first_at = now
+    first_refused_at = now
     in_run = False
     is_counted = False
     if note is not None and note.since is not None and hop_id in note.refused_by:
-        first_at = now - max(0.0, (at - note.since).total_seconds())
+        first_refused_at = now - max(0.0, (at - note.since).total_seconds())
         in_run = note.in_run
         is_counted = True
     for objection in claim.delivery.wait.objections:  # unlike the note, these follow the message to other nodes
         if objection.hop_id == hop_id:
             age_s = (at - claim.entry.received_at).total_seconds()
-            first_at = now - max(0.0, age_s - objection.age_s)
+            first_refused_at = now - max(0.0, age_s - objection.age_s)
             in_run = objection.in_run
             is_counted = True
     recipient = canonical_address(claim.delivery.recipients[0].address) if reading.stage is Stage.RCPT else ""
@@ -84,7 +84,7 @@ def build_refusal(claim: Claim, hop_id: str, reading: Reading, reply: str, now: 
     count = len(claim.delivery.recipients) if recipient or is_large_part(claim) else 1
     queue_id, copy = claim.key
     return Refusal(
-        queue_id, sender, reading, reply, first_at, in_run, recipient, (), is_repeat, copy, count, is_counted
+        queue_id, sender, reading, reply, first_refused_at, in_run, recipient, (), is_repeat, copy, count, is_counted
     )
 
 

@@ -95,11 +95,11 @@ class Backpressure(Other):
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
         """Return the next hop with the largest product of reliability and difference in backlog."""
         backlogs, best, best_gain = self._engine.backlogs, None, 0.0
-        here = backlogs.here(query.class_id)
+        here = backlogs.count_stored(query.class_id)
         for option in self.open_options(query, now):
             link = option.link
-            there = 0 if link.is_exit else backlogs.there(link.hop.name, query.class_id).backlog_count
-            gain = link.reliability.at(now) * (here - there)
+            there = 0 if link.is_exit else backlogs.get_peer_load(link.hop.name, query.class_id).backlog_count
+            gain = link.reliability.estimate(now) * (here - there)
             if gain > best_gain and link.inflight < CONNECTIONS_MAX:
                 best, best_gain = link.hop, gain
         return best
@@ -109,7 +109,7 @@ def _distance(option: Option, now: float) -> tuple[float, str]:
     """Return the expected number of attempts from here to an exit by this next hop."""
     link = option.link
     return 1 / max(
-        0.01, link.availability.at(now) * link.reliability.at(now)
+        0.01, link.availability.at(now) * link.reliability.estimate(now)
     ) + link.terms.cost + option.rank, link.hop.id
 
 

@@ -21,9 +21,9 @@ def test_the_total_of_a_class_adds_the_latest_loads_of_the_relays_that_are_left(
         replace(record(n), load=Load(classes=(ClassLoad("x", 10 * n, oldest_s=0, exit_mmps=2000),))) for n in (2, 3)
     ]
     backlogs.update_peers(others)
-    assert (backlogs.sum_cluster("x", now=0), backlogs.there(node_id(3), "x").backlog_count) == ((55, 4.0), 30)
+    assert (backlogs.sum_cluster("x", now=0), backlogs.get_peer_load(node_id(3), "x").backlog_count) == ((55, 4.0), 30)
     backlogs.update_peers([record(2)])
-    assert (backlogs.sum_cluster("x", now=0), backlogs.there(node_id(3), "x").backlog_count) == ((5, 0.0), 0)
+    assert (backlogs.sum_cluster("x", now=0), backlogs.get_peer_load(node_id(3), "x").backlog_count) == ((5, 0.0), 0)
 
 
 def test_classes_without_mail_are_neither_advertised_nor_remembered() -> None:
@@ -32,7 +32,7 @@ def test_classes_without_mail_are_neither_advertised_nor_remembered() -> None:
         backlogs.set_own(name, count)
     backlogs.track_traffic("x").delivered.add(count=3, now=0)
     assert backlogs.advertise(now=60, ages_s={}) == (ClassLoad("a", backlog_count=1, oldest_s=0, waiting_count=1),)
-    assert (backlogs.here("x"), backlogs.list_active()) == (0, {"a"})
+    assert (backlogs.count_stored("x"), backlogs.list_active()) == (0, {"a"})
 
 
 def advertised_mps(backlogs: Backlogs) -> float:

@@ -118,7 +118,7 @@ def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[i
         assert (asdict(one.latency), asdict(one.delay)) == tuple(
             pytest.approx(asdict(part)) for part in (other.latency, other.delay)
         )
-        assert one.reliability.at(now) == pytest.approx(other.reliability.at(now), abs=1e-4)
+        assert one.reliability.estimate(now) == pytest.approx(other.reliability.estimate(now), abs=1e-4)
         assert one.capacity.count_lately(now) == other.capacity.count_lately(now)
         assert one.breaker.succeeded_at == now
         for engine in (together, singly) * (count - ended):

@@ -162,7 +162,7 @@ def test_the_backlog_of_other_relays_counts_only_if_mail_may_go_to_them(transit:
     engine = build_sender(hosts=("a",), load=Load(classes=(of_peer,)))
     wanted = engine.views.get_class(CLASS)
     engine.views.classes[CLASS] = replace(wanted, policy=replace(wanted.policy, transit=transit))
-    engine.views.forget()
+    engine.views.invalidate()
     engine.backlogs.set_own(CLASS, count=30)
     decision = engine.decide(MAIL, now=0)
     assert (decision.cluster_backlog, decision.cluster_mps) == (backlog, 20 * transit)

@@ -36,7 +36,7 @@ def build(here: int, links: dict[int, list], full: dict[int, list] | None = None
         engine.peer_session(node_id(other), up=False, now=0)
     for name in (full or {}).get(here, ()):
         engine._adjacency.get(hop(name)).full_until = 100
-    engine.views.forget()
+    engine.views.invalidate()
     return engine
 
 

@@ -9,15 +9,15 @@ UNKNOWN = Reading(About.UNKNOWN, Stage.DOT, permanent=True)
 SENDER = "shop@example.org"
 
 
-def build_refusal(number, first_at, now):
-    is_repeat = now > first_at
-    return Refusal(f"m{number}", SENDER, UNKNOWN, "554 no", first_at, is_repeat=is_repeat, is_counted=is_repeat)
+def build_refusal(number, first_refused_at, now):
+    is_repeat = now > first_refused_at
+    return Refusal(f"m{number}", SENDER, UNKNOWN, "554 no", first_refused_at, is_repeat=is_repeat, is_counted=is_repeat)
 
 
-def bounces(record, number, now, first_at=0.0):
-    refusal = build_refusal(number, first_at, now)
+def bounces(record, number, now, first_refused_at=0.0):
+    refusal = build_refusal(number, first_refused_at, now)
     record.note_refused(refusal, now)
-    return decide(UNKNOWN, record.gather_evidence(refusal, now), alternative=False) is Treatment.BOUNCE
+    return decide(UNKNOWN, record.gather_evidence(refusal, now), has_alternative_exit=False) is Treatment.BOUNCE
 
 
 def refuse_batch(count):
@@ -55,9 +55,9 @@ def test_nothing_bounces_while_the_host_takes_refused_mail_now_and_then():
 def test_a_lone_message_does_not_wait_for_an_earlier_batch():
     record = refuse_batch(40)
     record.note_accepted(SENDER, 500)
-    assert not bounces(record, 99, 600, first_at=600)
+    assert not bounces(record, 99, 600, first_refused_at=600)
     record.note_accepted(SENDER, 605)
-    assert bounces(record, 99, 610, first_at=600)
+    assert bounces(record, 99, 610, first_refused_at=600)
 
 
 def test_a_batch_is_repeated_once_and_then_paced():

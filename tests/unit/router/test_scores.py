@@ -184,6 +184,6 @@ def test_failures_in_a_row_outweigh_a_long_record_until_an_attempt_succeeds():
     reliability.record_success(0, 200)
     for _ in range(3):
         reliability.record_failure(Failure.HARMLESS, 0)
-    assert reliability.at(0) < 0.85
+    assert reliability.estimate(0) < 0.85
     reliability.record_success(0)
-    assert reliability.at(0) > 0.98
+    assert reliability.estimate(0) > 0.98

@@ -99,7 +99,7 @@ def without_moves(other: Other) -> Other:
 def partly(pattern: str, evidence: ExitEvidence = FIRST, **facts) -> RefusedMessage:
     """Return a message whose recipients were accepted (+), or refused in unknown words (-)."""
     readings = [UNKNOWN_RCPT if sign == "-" else None for sign in pattern]
-    return refused(UNKNOWN_RCPT, evidence, kind=OutcomeKind.ACCEPTED, readings=readings, **facts)
+    return refused(UNKNOWN_RCPT, evidence, kind=OutcomeKind.ACCEPTED, recipient_readings=readings, **facts)
 
 
 PROMISES = {
@@ -130,7 +130,7 @@ PROMISES = {
     "connections": (refused(CONNECTIONS, **CLOSED), BACKUP, "THROTTLE"),
     # A verdict never goes to another provider.
     "account after a verdict": (refused(ACCOUNT, had_verdict=True), BACKUP, "DEFER_SAME_EXIT"),
-    "sender beside a verdict": (refused(SENDER, readings=(SENDER, SPAM)), BACKUP, "DEFER_SAME_EXIT"),
+    "sender beside a verdict": (refused(SENDER, recipient_readings=(SENDER, SPAM)), BACKUP, "DEFER_SAME_EXIT"),
     "objection after a verdict": (refused(FORM, had_verdict=True), MAIN_DOWN, "BOUNCE"),
     "content deferred": (refused(with_4yz(SPAM)), BACKUP, "DEFER_SAME_EXIT"),
     "size deferred": (refused(with_4yz(SIZE)), Other(9, is_larger=True), "DEFER_SAME_EXIT"),
