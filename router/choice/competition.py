@@ -77,9 +77,8 @@ class Competition:
         claims = self._get_claims(context.view, context.now)
         if not claims or query.urgent:
             return []
-        available = self._list_exits_in_use(query, context.view, context.now).difference(
-            context.exclusions, context.excluded_everywhere
-        )
+        in_use = self._list_exits_in_use(query, context.view, context.now)
+        available = in_use.difference(context.exclusions, context.excluded_everywhere)
         kept = available
         for claim in claims:
             if remaining := kept - self._list_claimed(context, claim):

@@ -38,9 +38,8 @@ class Demotion:
         deliverability = self.deliverability
         if not (deliverability.late or deliverability.blocklisted) or context.mode not in MODES:
             return
-        for hop, exclusion in self.list_exclusions(
-            _list_costs(context), _list_working(context), is_bulk=context.query.is_bulk
-        ):
+        demoted = self.list_exclusions(_list_costs(context), _list_working(context), is_bulk=context.query.is_bulk)
+        for hop, exclusion in demoted:
             context.add_exclusion(hop, exclusion)
 
     def freeze(self) -> Demotion:

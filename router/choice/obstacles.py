@@ -19,6 +19,8 @@ from router.waiting import NoHop, Obstacle, WaitReason
 
 DEAD_ENDS = (WaitReason.BACKING_OFF, WaitReason.EVERY_PATH_BACK, WaitReason.NO_PATH, WaitReason.TOO_MANY_HOPS)
 """The reasons which say that a message has no hop left, and not that its hops are busy."""
+BRIEF_QUOTA_REASONS = (gate.QUOTA_UNCONFIRMED, gate.QUOTA_BY_TURNS)
+"""The reasons for which a message waits for a quota that still has room for it."""
 
 
 def explain_wait(context: RoutingContext) -> NoHop:
@@ -129,9 +131,7 @@ def _is_paced(context: RoutingContext, link: MeasuredLink) -> bool:
         return False
     if link.hop in context.exclusions and not context.is_excluded(link.hop, *gate.QUOTA_REASONS):
         return False
-    is_delayed = link.is_paced(context.now) or context.is_excluded(
-        link.hop, gate.QUOTA_UNCONFIRMED, gate.QUOTA_BY_TURNS
-    )
+    is_delayed = link.is_paced(context.now) or context.is_excluded(link.hop, *BRIEF_QUOTA_REASONS)
     return is_delayed and limiter.is_worth_waiting(context.query.demand, context.now)
 
 

@@ -287,9 +287,9 @@ class Breaker:
     def _is_unlikely(self, least: int, chance: float) -> bool:
         """Return True for at least `least` failures in a row, which the usual failure rate cannot explain."""
         failures = self.failures
-        return failures >= least and (
-            self.usual_failure_rate**failures <= chance or failures >= THRESHOLD_FACTOR_MAX * least
-        )
+        if failures < least:
+            return False
+        return self.usual_failure_rate**failures <= chance or failures >= THRESHOLD_FACTOR_MAX * least
 
     def _go_down(self, reason: str, now: float) -> str:
         settings = self.settings

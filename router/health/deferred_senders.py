@@ -17,7 +17,7 @@ from router.reading import About, Reading
 DEFERRED_MIN = 5
 """A sender is paced from this many deferred messages on. With fewer, a few bad messages would delay its other mail."""
 MESSAGES_MAX = 16
-"""A sender is judged by this many of its latest messages."""
+"""A sender is judged by this many of its latest messages. With more, its pacing ends later after a recovery."""
 PAUSE_FIRST_S = 1.0
 """The first pause between two messages of a paced sender. It doubles until one of them is accepted."""
 PAUSE_MAX_S = 10.0

@@ -92,9 +92,8 @@ class RefusalBurst:
             self.restart_observation()
 
     def _add_first_refusals(self, count: int, at: float) -> None:
-        self._first_refusals_at = sorted(self._first_refusals_at + [at] * min(count, BURST_REFUSALS_MIN))[
-            -BURST_REFUSALS_MIN:
-        ]
+        times = sorted(self._first_refusals_at + [at] * min(count, BURST_REFUSALS_MIN))
+        self._first_refusals_at = times[-BURST_REFUSALS_MIN:]
 
     def pace(self, delivery: Hashable, first_refused_at: float) -> None:
         """Pace the retries of a message that was refused again, if the exit has accepted other mail meanwhile."""

@@ -14,7 +14,7 @@ from router.addresses import canonical_domain
 from router.health.hangs import TEST_GAP_MAX_S, TEST_GAP_SHARE
 
 KEPT_S = 120.0
-"""A domain is forgotten when none of its mail has gone unanswered for this long."""
+"""A domain is forgotten when none of its mail has gone unanswered for this long. It spans several tests."""
 DOMAINS_MAX = 1000
 """Most domains that one link remembers. The oldest are forgotten first."""
 

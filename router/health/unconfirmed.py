@@ -24,7 +24,7 @@ CHECKS_COUNT = 3
 With a lower value, a dead address among the mail of a real fault would more often make all that mail bounce.
 """
 CHECKS_S = 5.0
-"""If those retries have decided nothing after this time, `CHECKS_COUNT` more are allowed, so that no mail is stuck."""
+"""If those retries have decided nothing after this time, `CHECKS_COUNT` more are allowed. Otherwise all would wait."""
 PAUSE_FIRST_S = 10.0
 """The first pause between two retries while the exit accepts nothing. Each further pause is twice as long."""
 PAUSE_MAX_S = 900.0

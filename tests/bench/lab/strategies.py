@@ -108,9 +108,8 @@ class Backpressure(Other):
 def _distance(option: Option, now: float) -> tuple[float, str]:
     """Return the expected number of attempts from here to an exit by this next hop."""
     link = option.link
-    return 1 / max(
-        0.01, link.availability.at(now) * link.reliability.estimate(now)
-    ) + link.terms.cost + option.rank, link.hop.id
+    attempts = 1 / max(0.01, link.availability.at(now) * link.reliability.estimate(now))
+    return attempts + link.terms.cost + option.rank, link.hop.id
 
 
 class LeastCost(Nearer):
