@@ -28,7 +28,10 @@ DOMAIN_BACKLOG_MIN = 5
 DOMAINS_ADVERTISED_MAX = 100
 """Most domains whose backlogs are advertised. Those with the most mail are chosen."""
 DIVERTED_S = 2.0
-"""For this long after diverted mail has waited, no waiting mail is advertised, because other mail need not wait."""
+"""For this long after a *diverted* message has waited, its class advertises no waiting mail.
+
+Some exit refuses diverted mail. A peer's ordinary mail could use that exit, so it would not have to wait.
+"""
 NO_LOAD = ClassLoad("", 0, 0)
 NO_TRAFFIC = Traffic()
 
@@ -73,7 +76,7 @@ class Backlogs:
         else:
             self._own.pop(class_id, None)
 
-    def here(self, class_id: str) -> int:
+    def count_stored(self, class_id: str) -> int:
         """Return how many messages of a class this node stores."""
         return self._own.get(class_id, 0)
 
@@ -89,14 +92,14 @@ class Backlogs:
 
     def count_waiting(self, class_id: str) -> int:
         """Return how many messages of a class this node stores and is not sending now."""
-        return max(0, self.here(class_id) - self.read_traffic(class_id).inflight)
+        return max(0, self.count_stored(class_id) - self.read_traffic(class_id).inflight)
 
     def count_excess(self, class_id: str, now: float) -> int:
         """Return how many waiting messages of a class will not leave within a second. At least one waits."""
         waiting_count = max(1, self.count_waiting(class_id))
         return math.ceil(waiting_count - self.read_traffic(class_id).leaving_mps(now))
 
-    def note_arrivals(self, counts: Mapping[str, int], now: float) -> None:
+    def note_submissions(self, counts: Mapping[str, int], now: float) -> None:
         """Update the moving average of the messages a second that clients submit in each class.
 
         `counts` has the messages since the last call, by class id. A class whose rate has faded away is forgotten.
@@ -131,7 +134,7 @@ class Backlogs:
             traffic = self.read_traffic(class_id)
             load = ClassLoad(
                 class_id,
-                self.here(class_id),
+                self.count_stored(class_id),
                 0,
                 ingress_mmps=round(1000 * ingress_mps.get(class_id, 0.0)),
                 exit_mmps=round(1000 * traffic.delivered.read(now)),
@@ -163,7 +166,7 @@ class Backlogs:
                 peer = PeerLoad(node.load, {item.class_id: item for item in node.load.classes})
             self._peers[node.node_id] = peer
 
-    def there(self, node_id: str, class_id: str) -> ClassLoad:
+    def get_peer_load(self, node_id: str, class_id: str) -> ClassLoad:
         """Return what another node has last advertised about a class."""
         peer = self._peers.get(node_id)
         return peer.classes.get(class_id, NO_LOAD) if peer is not None else NO_LOAD
@@ -174,11 +177,11 @@ class Backlogs:
 
     def get_age_elsewhere_s(self, class_id: str) -> float:
         """Return the longest time for which mail of a class has waited for its turn at another node."""
-        return max((self.there(node_id, class_id).line_ms for node_id in self._peers), default=0) / 1000
+        return max((self.get_peer_load(node_id, class_id).line_ms for node_id in self._peers), default=0) / 1000
 
     def sum_here(self, class_id: str, now: float) -> Total:
         """Return this node's backlog of a class, and the rate of its exits."""
-        return Total(self.here(class_id), self.read_traffic(class_id).delivered.read(now))
+        return Total(self.count_stored(class_id), self.read_traffic(class_id).delivered.read(now))
 
     def sum_cluster(self, class_id: str, now: float) -> Total:
         """Return the whole cluster's backlog of a class, and the rate of all its exits."""

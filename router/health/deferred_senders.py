@@ -1,6 +1,6 @@
 """Paces a sender most of whose mail a domain's MX hosts defer, as Gmail does with mail that lacks SPF or DKIM.
 
-Such a 4yz reply is about its message, so other senders are not slowed down. The sender's own mail, new or repeated,
+Such a 4yz reply is about its message, so other senders are not slowed down. The sender's own mail, new or retried,
 goes one message after each pause, because receivers count such attempts against the node's address.
 """
 
@@ -10,15 +10,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from router.decision import Hop
-from router.health.streaks import name_sender
+from router.health.streaks import build_sender_key
 from router.pause import Pause
 from router.reading import About, Reading
 
 DEFERRED_MIN = 5
-"""A sender is paced from this many deferred messages on. With fewer, a few bad letters would delay its other mail."""
+"""A sender is paced from this many deferred messages on. With fewer, a few bad messages would delay its other mail."""
 MESSAGES_MAX = 16
-"""A sender is judged by this many of its latest messages."""
+"""A sender is judged by this many of its latest messages. With more, its pacing ends later after a recovery."""
 PAUSE_FIRST_S = 1.0
+"""The first pause between two messages of a paced sender. It doubles until one of them is accepted."""
 PAUSE_MAX_S = 10.0
 """The longest pause between two messages. With a higher value, the sender's good mail waits longer."""
 KEPT_S = 2 * 3600.0
@@ -34,22 +35,23 @@ class DeferredSender:
     address: str
     reply: str = ""
     deferred_at: float = 0.0
-    is_deferred: dict[str, bool] = field(default_factory=dict)
+    deferred_by_message: dict[str, bool] = field(default_factory=dict)
     """Whether the last attempt of each message was deferred, by its id, oldest first."""
     pause: Pause = field(default_factory=Pause)
 
     @property
     def is_paced(self) -> bool:
-        count = sum(self.is_deferred.values())
-        return count >= DEFERRED_MIN and 2 * count > len(self.is_deferred)
+        """Whether at least `DEFERRED_MIN` of the sender's latest messages were deferred, and more than half of them."""
+        count = sum(self.deferred_by_message.values())
+        return count >= DEFERRED_MIN and 2 * count > len(self.deferred_by_message)
 
     def add(self, message: str, *, is_deferred: bool) -> None:
-        self.is_deferred[message] = is_deferred
-        if len(self.is_deferred) > MESSAGES_MAX:
-            del self.is_deferred[next(iter(self.is_deferred))]
+        self.deferred_by_message[message] = is_deferred
+        if len(self.deferred_by_message) > MESSAGES_MAX:
+            del self.deferred_by_message[next(iter(self.deferred_by_message))]
 
 
-def blames_senders_mail(reading: Reading | None) -> bool:
+def blames_sender_or_content(reading: Reading | None) -> bool:
     """Return True for a 4yz reply about the sender or the content of a message."""
     if reading is None or reading.permanent or reading.of_stranger:
         return False
@@ -68,7 +70,7 @@ class DeferredSenders:
         return bool(self._senders)
 
     def find_paced(self, hop: Hop, sender: str) -> DeferredSender | None:
-        found = self._senders.get((hop.id, name_sender(sender)))
+        found = self._senders.get((hop.id, build_sender_key(sender)))
         return found if found is not None and found.is_paced else None
 
     def list_paced(self) -> Iterator[tuple[Hop, DeferredSender]]:
@@ -79,11 +81,11 @@ class DeferredSenders:
             paced.pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
 
     def note_deferred(self, hop: Hop, sender: str, message: str, reply: str, now: float, *, is_repeat: bool) -> None:
-        """Count a deferral. A repeat counts only while none of the sender's latest mail has been accepted."""
-        record = self._senders.setdefault((hop.id, name_sender(sender)), DeferredSender(sender))
+        """Count a deferral. That of a retry counts only while none of the sender's latest mail has been accepted."""
+        record = self._senders.setdefault((hop.id, build_sender_key(sender)), DeferredSender(sender))
         record.reply = reply
         record.deferred_at = now
-        if not is_repeat or all(record.is_deferred.values()):
+        if not is_repeat or all(record.deferred_by_message.values()):
             record.add(message, is_deferred=True)
         if record.is_paced:
             self.paced_domains.add(hop.id)
@@ -92,7 +94,7 @@ class DeferredSenders:
 
     def note_accepted(self, hop: Hop, sender: str, message: str) -> None:
         """Count an accepted message, after which the sender's next one may go at once."""
-        if (record := self._senders.get((hop.id, name_sender(sender)))) is not None:
+        if (record := self._senders.get((hop.id, build_sender_key(sender)))) is not None:
             record.add(message, is_deferred=False)
             record.pause = Pause()
 

@@ -1,4 +1,4 @@
-"""Defines `Fault`, the one form in which the findings of all detectors reach operators."""
+"""Defines `Fault`, the common form in which all detectors report to operators."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ class FaultKind(enum.IntEnum):
     DRAINED = enum.auto()
     SESSIONS_FAIL = enum.auto()
     SET_ASIDE = enum.auto()
+    """The host accepts mail, but its canaries do not arrive, so no mail is sent there."""
     SUSPENDED = enum.auto()
     HANGS = enum.auto()
     UNANSWERED = enum.auto()
@@ -50,7 +51,7 @@ STOP_ALL_MAIL = frozenset(
 
 
 class Scope(enum.StrEnum):
-    """The kinds of success. The values are part of the keys in gossip."""
+    """What a fault affects, and so which kind of success clears it. The values are part of the keys in gossip."""
 
     SESSION = "session"
     MAIL = "mail"
@@ -59,8 +60,8 @@ class Scope(enum.StrEnum):
     DOMAIN = "domain"
 
 
-class Proof(NamedTuple):
-    """The success that contradicts a failure, such as an accepted message of one sender in one class."""
+class FaultId(NamedTuple):
+    """Identifies a fault by its hop and the mail that it affects. A success with the same id clears the fault."""
 
     hop: Hop
     scope: Scope
@@ -70,17 +71,17 @@ class Proof(NamedTuple):
 
     @property
     def key(self) -> int:
-        """A hash of 64 bits, which stands for the proof in gossip."""
+        """A hash of 64 bits, which stands for this id in gossip."""
         text = "\0".join((self.hop.id, self.scope, self.class_id, self.name))
         return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that the router holds against a next hop. All times are monotonic seconds."""
+    """Something that is wrong with a next hop. All times are monotonic seconds."""
 
     kind: FaultKind
-    proof: Proof
+    fault_id: FaultId
     state: HopState
     """The state in which the hop is shown because of it."""
     reason: str
@@ -92,11 +93,12 @@ class Fault:
     """When it began, if that is known."""
     streak: Streak | None = None
     """The refusals that it consists of."""
-    is_disprovable: bool = True
+    can_peers_clear: bool = True
     """Whether its age and the success of other nodes count against it (`router.health.evidence`)."""
     is_outage: bool = True
     """False if it concerns only some senders or domains, or may still be chance."""
     is_first_hand: bool = True
-    is_probed: bool = False
+    is_cleared_by_probe: bool = False
+    """True if probes check the fault, so that its end is noticed without mail."""
     blames_address: bool = False
     """True if the host has objected to this node's address, about which the success of others says nothing."""

@@ -11,8 +11,8 @@ from router.value import value
 from router.waiting import Obstacle
 
 
-class Chooser(enum.StrEnum):
-    """Who wants a message to use a hop. A chooser only names hops, and the gate says which of them may be used."""
+class RoutingMode(enum.StrEnum):
+    """Who or what prescribes the hops of a message. The mode decides which exclusions are waived (`gate.WAIVERS`)."""
 
     ROUTER = enum.auto()
     """The built-in router, which chooses among the exits of the route and the paths to them."""
@@ -26,22 +26,22 @@ class Chooser(enum.StrEnum):
     """A draining node, which passes mail on to its peers before the next attempt is due."""
     PIN = enum.auto()
     """An operator, who has pinned the class to one hop."""
-    DOUBT = enum.auto()
+    IN_DOUBT = enum.auto()
     """A transfer whose reply was lost, and which is repeated at the hop that may have the message."""
     OBJECTION = enum.auto()
     """An exit's objection to the message itself, which keeps the message from all other exits."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Reason:
+class ExclusionReason:
     """One thing that can keep mail from a hop, and what follows from it. `router.choice.gate` lists the reasons."""
 
-    words: str
-    """What operators are told about the hop. `{}` stands for the detail of a bar."""
+    text: str
+    """What operators are told about the hop. `{}` stands for the detail of an exclusion."""
     verdict: CandidateVerdict
     """The verdict that the routing table shows."""
     obstacle: Obstacle = Obstacle.NAMED_HOP_BARRED
-    """How a message waits for a named hop. With the default, it asks again after the first pause of its retries."""
+    """Why a message waits if it is excluded from a named hop. With the default, it is routed again after a back-off."""
     is_busy: bool = False
     """True if the hop is merely busy, so that mail waits for it instead of using the next tier."""
     at_every_node: bool = False
@@ -49,18 +49,18 @@ class Reason:
 
 
 @value
-class Bar:
+class Exclusion:
     """The gate's answer that a message may not use a hop now: why, and until when."""
 
-    reason: Reason
+    reason: ExclusionReason
     detail: str = ""
     """What the words of the reason quote, such as a host's reply."""
     until: float | None = None
     """The monotonic time of the hop's next test, which operators are shown; None if that depends on an event."""
-    is_firm: bool = False
-    """True if the bar holds for the last exit of a message, although its reason usually does not."""
+    is_strict: bool = False
+    """True if the exclusion applies even to a message's only remaining exit, where its reason is usually waived."""
     streak: Streak | None = None
     """The streak of refusals for which the exit is suspended, if that is the reason."""
 
     def __str__(self) -> str:
-        return self.reason.words.format(self.detail)
+        return self.reason.text.format(self.detail)
