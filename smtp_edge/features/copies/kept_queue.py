@@ -67,7 +67,17 @@ SHRINK_RETRY_S = 30.0
 BRANCHES_MAX = 4
 """The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
 
-_FACTS = ("mark", "wholes", "members", "held", "heirs", "heir_name", "outdated", "restored")
+_STORED_KEYS = {
+    "mark": "mark",
+    "wholes": "wholes",
+    "members": "members",
+    "held": "held",
+    "heirs": "heirs",
+    "heir_name": "heir_name",
+    "outdated": "outdated",
+    "restored": "restored",
+}
+"""The key in the table `fact` for each field of `KeptState` that is stored there. Other releases read these keys."""
 _COUNT_COPIES = "SELECT count(*) FROM message WHERE columns != ''"
 _CONTENT = ("piece", "delivery", "history")
 _FILE_SUFFIXES = ("", "-wal", "-shm")
@@ -184,7 +194,7 @@ class KeptQueue:
         members = tuple(facts.get("members", [owner]))
         state = KeptState(owner, name, session, phase, mark, wholes, members, heirs=tuple(facts.get("heirs", ())))
         plain = ("held", "heir_name", "outdated", "restored")
-        return replace(state, **{key: facts[key] for key in plain if key in facts})
+        return replace(state, **{name: facts[_STORED_KEYS[name]] for name in plain if _STORED_KEYS[name] in facts})
 
     def _read_latest(self) -> int:
         (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
@@ -478,8 +488,8 @@ class KeptQueue:
         if new != old:
             self._connection.execute("DELETE FROM state")
             self._replace("state", [new])
-        changed = [name for name in _FACTS if getattr(state, name) != getattr(self.state, name)]
-        self._replace("fact", [(name, json.dumps(getattr(state, name))) for name in changed])
+        changed = [name for name in _STORED_KEYS if getattr(state, name) != getattr(self.state, name)]
+        self._replace("fact", [(_STORED_KEYS[name], json.dumps(getattr(state, name))) for name in changed])
         self._connection.execute("COMMIT")
         self.state = state
 
