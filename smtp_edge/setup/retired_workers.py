@@ -9,7 +9,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.worker_files import find_folders
 from smtp_edge.config.workers import Worker
 from smtp_edge.core.queue.folder.remote import count_local_mail, find_remote
-from smtp_edge.features.copies.kept_queue import FOLDER, count_kept
+from smtp_edge.features.copies.kept_queue import FOLDER, count_kept_messages
 from smtp_edge.features.postgres.waiting_mail import count_remote_mail
 
 QUEUE = "queue"
@@ -43,7 +43,7 @@ def find_stranded(settings: Settings) -> list[RetiredQueue]:
 
 def count_left(folder: Path) -> int:
     """Count the undelivered messages of the worker with this data folder, and its copies of other nodes' mail."""
-    return count_mail(folder / QUEUE) + count_kept(folder / FOLDER)
+    return count_mail(folder / QUEUE) + count_kept_messages(folder / FOLDER)
 
 
 def count_mail(directory: Path) -> int:

@@ -23,7 +23,7 @@ HELD = "held"
 
 async def read_progress(node: Node) -> pb.GetDrainResponse:
     """Return the progress of a drain: the mail, copies and client sessions that are left on the node, with reasons."""
-    copies = await node.copies.keeper.count_needed()  # first, because a takeover moves copies into the queue
+    copies = await node.copies.keeper.count_drain_blockers()  # first, because a takeover moves copies into the queue
     summary = await node.store.summary()
     oldest = await node.store.list(limit=READ_MAX)
     waiting = sum(item.count for item in summary.classes)

@@ -59,7 +59,7 @@ class Connection:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._stub: Any = pb_grpc.CopiesStub(channel)
 
-    def keep(self) -> Stream:
+    def open_stream(self) -> Stream:
         """Start a session in which the other node keeps copies of this node's mail."""
         return Stream(self._stub.Keep())
 
@@ -79,16 +79,16 @@ class Connection:
 class Cluster:
     """Tells which other nodes are reachable, and connects to them. `node_id` is the id of this node.
 
-    `machine` has the ids of all workers of this machine, also of removed ones. They share its disk, so they cannot keep
-    its copies.
+    `local_workers` has the ids of all workers of this machine, also of removed ones. They share its disk, so they
+    cannot keep its copies.
     """
 
-    def __init__(self, node_id: NodeId, gossip: Gossip, machine: Iterable[NodeId]) -> None:
+    def __init__(self, node_id: NodeId, gossip: Gossip, local_workers: Iterable[NodeId]) -> None:
         self.node_id = node_id
         self._gossip = gossip
-        self.machine = sorted({node_id, *machine})
+        self.local_workers = sorted({node_id, *local_workers})
 
-    def standing(self) -> MembershipView:
+    def membership(self) -> MembershipView:
         """Return which other nodes are reachable and which are away, according to gossip."""
         return self._gossip.standing()
 
@@ -120,11 +120,11 @@ class Cluster:
         """Return the summaries of its queue that a node has left with this one."""
         return self._gossip.find_memos(node)
 
-    def find_candidates(self, machine: Container[str]) -> list[NodeId]:
-        """Return the other nodes that could keep copies now, except those in `machine`."""
+    def find_candidates(self, local_workers: Container[str]) -> list[NodeId]:
+        """Return the other nodes that could keep copies now, except those in `local_workers`."""
         reachable = self._gossip.standing().heard_at
         willing = (node for node in self._gossip.snapshot().nodes if not (node.info.draining or node.info.overloaded))
-        return [node.node_id for node in willing if node.node_id in reachable and node.node_id not in machine]
+        return [node.node_id for node in willing if node.node_id in reachable and node.node_id not in local_workers]
 
     @asynccontextmanager
     async def connect(self, node: NodeId) -> AsyncIterator[Connection]:

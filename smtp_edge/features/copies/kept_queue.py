@@ -31,8 +31,8 @@ from smtp_edge.core.queue.sql.rows import Row, split_rows
 from smtp_edge.core.queue.sql.transfer import Message
 from smtp_edge.core.queue.sqlite.checkpoint import CheckpointLock, WriteAheadLog
 from smtp_edge.core.queue.sqlite.shrink import LOOK_S, STEP_S, Shrinker
-from smtp_edge.features.copies.capture import Mark, find_excluded
-from smtp_edge.features.copies.parts import decode_lineage, decode_mark
+from smtp_edge.features.copies.capture import LineagePosition, find_excluded
+from smtp_edge.features.copies.parts import decode_lineage, decode_position
 from smtp_edge.features.copies.states import KEEPER_TRANSITIONS, Event, KeeperState, descends_from
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
@@ -68,13 +68,13 @@ BRANCHES_MAX = 4
 """The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
 
 _STORED_KEYS = {
-    "mark": "mark",
-    "wholes": "wholes",
+    "position": "mark",
+    "full_syncs": "wholes",
     "members": "members",
     "held": "held",
-    "heirs": "heirs",
+    "possible_heirs": "heirs",
     "heir_name": "heir_name",
-    "outdated": "outdated",
+    "stale_through": "outdated",
     "restored": "restored",
 }
 """The key in the table `fact` for each field of `KeptState` that is stored there. Other releases read these keys."""
@@ -89,12 +89,12 @@ class KeptState:
 
     owner: NodeId
     owner_name: str
-    session: int = 0
+    synced_session: int = 0
     """The number of the latest session in which the owner finished copying all its waiting mail; 0 if none."""
     phase: KeeperState = KeeperState.KEEPING
-    mark: Mark | None = None
+    position: LineagePosition | None = None
     """The point in the history of the owner's queue that the copies have reached; None if its release does not say."""
-    wholes: tuple[tuple[int, tuple[Mark, ...]], ...] = ()
+    full_syncs: tuple[tuple[int, tuple[LineagePosition, ...]], ...] = ()
     """The latest complete copy for each history of the owner's queue; restoring a backup starts a new history.
 
     Each item has the number of the session that made the copy, and the owner's list of its starts at that time.
@@ -103,23 +103,23 @@ class KeptState:
     """The ids of the other nodes at the time of the last session, sorted, except those removed by `node forget`."""
     held: bool = False
     """True if mail from possibly outdated copies was put on hold, and the operator has not dealt with it yet."""
-    heirs: tuple[NodeId, ...] = ()
+    possible_heirs: tuple[NodeId, ...] = ()
     """The other nodes that may have taken over mail of the queue, and have not named all of it."""
     heir_name: str = ""
     """The name of the other node that has last named mail which it took over."""
-    outdated: int = 0
+    stale_through: int = 0
     """The owner has said that the copies up to this session are out of date; 0 if it has not."""
     restored: bool = False
     """True if this file comes from a backup, and the owner has not sent a whole copy since."""
 
-    def find_whole(self, mark: Mark | None) -> int:
+    def find_synced_session(self, position: LineagePosition | None) -> int:
         """Return the number of the latest session that made a complete copy of the owner's queue, or 0.
 
-        Only copies count whose history includes the point `mark`. That of a queue restored from a backup may not.
+        Only copies count whose history includes the point `position`. That of a queue restored from a backup may not.
         """
-        if mark is None or not self.wholes:
-            return self.session
-        return max((session for session, lineage in self.wholes if descends_from(lineage, mark)), default=0)
+        if position is None or not self.full_syncs:
+            return self.synced_session
+        return max((session for session, lineage in self.full_syncs if descends_from(lineage, position)), default=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,12 +154,14 @@ class SessionOverError(Exception):
 class KeptQueue:
     """The SQLite file in `folder` with the copies of one other node's queue. It is created if it does not exist."""
 
-    def __init__(self, folder: Path, queue: str) -> None:
-        self.queue = queue
+    def __init__(self, folder: Path, queue_uuid: str) -> None:
+        self.queue_uuid = queue_uuid
         self._folder = folder
         create_folder(folder)
-        self._connection = sqlite3.connect(folder / f"{queue}{SUFFIX}", isolation_level=None, check_same_thread=False)
-        self._opening: pb.Opening | None = None
+        self._connection = sqlite3.connect(
+            folder / f"{queue_uuid}{SUFFIX}", isolation_level=None, check_same_thread=False
+        )
+        self._handshake: pb.Opening | None = None
         """The request that began the current session. Only that session may change the copies."""
         log = WriteAheadLog(self._connection, CheckpointLock())
         self._shrinker = Shrinker(self._connection, log, folder, retry_s=SHRINK_RETRY_S)
@@ -172,7 +174,7 @@ class KeptQueue:
             self._connection.execute("PRAGMA synchronous = FULL")
             self._connection.executescript(f"BEGIN; {SCHEMA}; COMMIT")
             self.state = self._load()
-            self.latest = self._read_latest()
+            self.written_session = self._read_latest()
             """The number of the latest session that stored a copy, even if it did not copy all waiting mail."""
         except BaseException:
             self._connection.close()
@@ -186,38 +188,42 @@ class KeptQueue:
         owner, name, session, stored_phase, *_ = row
         phase = KeeperState(stored_phase)
         # Early 0.1.0 builds stayed in TAKEN after an empty takeover.
-        if phase is KeeperState.TAKEN and self.count_copies():
+        if phase is KeeperState.EMPTY and self.count_copies():
             phase = KeeperState.KEEPING
         facts = {key: json.loads(value) for key, value in self._connection.execute("SELECT * FROM fact")}
-        mark = Mark(*facts["mark"]) if facts.get("mark") else None
-        wholes = tuple((number, tuple(Mark(*item) for item in marks)) for number, marks in facts.get("wholes", ()))
+        position = LineagePosition(*facts["mark"]) if facts.get("mark") else None
+        full_syncs = tuple(
+            (number, tuple(LineagePosition(*item) for item in marks)) for number, marks in facts.get("wholes", ())
+        )
         members = tuple(facts.get("members", [owner]))
-        state = KeptState(owner, name, session, phase, mark, wholes, members, heirs=tuple(facts.get("heirs", ())))
-        plain = ("held", "heir_name", "outdated", "restored")
+        state = KeptState(
+            owner, name, session, phase, position, full_syncs, members, possible_heirs=tuple(facts.get("heirs", ()))
+        )
+        plain = ("held", "heir_name", "stale_through", "restored")
         return replace(state, **{name: facts[_STORED_KEYS[name]] for name in plain if _STORED_KEYS[name] in facts})
 
     def _read_latest(self) -> int:
         (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
-        return max(latest or 0, self.state.session)
+        return max(latest or 0, self.state.synced_session)
 
     def count_copies(self) -> int:
         """Count the copies in this file that have not yet been moved into this node's own queue."""
         return int(self._connection.execute(_COUNT_COPIES).fetchone()[0])
 
-    def read_taken(self, *, by_others: bool = True) -> dict[str, int]:
+    def read_taken(self, *, include_others: bool = True) -> dict[str, int]:
         """Return the messages that this node, or others, have taken over and whose owner has not acknowledged that.
 
         The result maps each queue id to the number of times that the message has been taken over.
         """
         query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
         own = dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
-        return own | dict(self._connection.execute("SELECT * FROM taken")) if by_others else own
+        return own | dict(self._connection.execute("SELECT * FROM taken")) if include_others else own
 
-    def has_taken(self) -> bool:
+    def has_takeover_records(self) -> bool:
         """Return True if `read_taken` would return any message."""
-        return bool(self._connection.execute("SELECT 1 FROM taken").fetchone() or self.count_taken())
+        return bool(self._connection.execute("SELECT 1 FROM taken").fetchone() or self.count_own_takeovers())
 
-    def count_taken(self) -> int:
+    def count_own_takeovers(self) -> int:
         """Count the messages that this node has taken over and whose owner has not yet acknowledged that."""
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
 
@@ -225,36 +231,38 @@ class KeptQueue:
 
     def is_ahead_of(self, opening: pb.Opening) -> bool:
         """Return True if the owner's queue is older than these copies, because it was restored from a backup."""
-        mark = self.state.mark
+        position = self.state.position
         lineage = decode_lineage(opening.lineage)
-        return opening.session <= self.latest or bool(mark and lineage and not descends_from(lineage, mark))
+        return opening.session <= self.written_session or bool(
+            position and lineage and not descends_from(lineage, position)
+        )
 
-    def open(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
+    def open_session(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
         """Begin a session in which `owner` sends changes to the copies.
 
         Returns the messages that this node has taken over from it, as a map from queue id to number of takeovers.
         """
         self.end_session()
-        state = self._advance(Event.SESSION_OPENED)
-        session = state.session if state.session < opening.session else 0
+        state = self._compute_next_state(Event.SESSION_OPENED)
+        session = state.synced_session if state.synced_session < opening.session else 0
         members = tuple(sorted({*state.members, owner}))
         with self._transaction(
-            replace(state, owner=owner, owner_name=opening.owner_name, session=session, members=members)
+            replace(state, owner=owner, owner_name=opening.owner_name, synced_session=session, members=members)
         ):
             taken = self.read_taken()
             for table in _CONTENT:  # the last session may have ended in the middle of a large message
                 self._connection.execute(f"DELETE FROM {table} WHERE queue_id NOT IN (SELECT queue_id FROM message)")
-        self.latest = self._read_latest()
-        self._opening = opening
+        self.written_session = self._read_latest()
+        self._handshake = opening
         return taken
 
-    def add(self, opening: pb.Opening, part: pb.Part) -> int:
+    def apply_part(self, opening: pb.Opening, part: pb.Part) -> int:
         """Apply one gRPC message of changes from the owner. Several of them can form one numbered transaction.
 
         Returns the number of the transaction if this part completed and committed it, else 0. Raises SessionOverError
         unless `opening` is the very object that began the current session.
         """
-        if opening is not self._opening:
+        if opening is not self._handshake:
             raise SessionOverError("another session, or a takeover, has ended this one")
         try:
             if not self._connection.in_transaction:
@@ -263,7 +271,7 @@ class KeptQueue:
                 self._connection.execute("DELETE FROM message WHERE columns = ''")
                 self._connection.execute("DELETE FROM taken")
                 self._commit(replace(self.state, heir_name=""))
-                self.latest = self._read_latest()
+                self.written_session = self._read_latest()
             else:
                 self._add_changes(opening, part)
         except BaseException:
@@ -282,32 +290,32 @@ class KeptQueue:
         self._replace("history", [(item.queue_id, item.notes) for item in part.histories])
         self._delete(part.ended)
         if part.whole:
-            state = self._finish_copy(opening)
-        elif state.session != session:
+            state = self._finish_sync(opening)
+        elif state.synced_session != session:
             self._replace("ended", [(queue_id, session) for queue_id in part.ended])
         if part.number:
-            self._commit(replace(state, mark=decode_mark(part.mark)))
+            self._commit(replace(state, position=decode_position(part.mark)))
         if part.messages or part.whole:
-            self.latest = session
+            self.written_session = session
 
-    def _finish_copy(self, opening: pb.Opening) -> KeptState:
+    def _finish_sync(self, opening: pb.Opening) -> KeptState:
         """Delete the copies from earlier sessions, now that this one has copied all mail. Return the new state."""
         session = opening.session
         old = self._connection.execute("SELECT queue_id FROM message WHERE session != ?", (session,)).fetchall()
         self._delete([queue_id for (queue_id,) in old])
         self._connection.execute("DELETE FROM ended")
         lineage = decode_lineage(opening.lineage)
-        branches = [(number, marks) for number, marks in self.state.wholes if not descends_from(lineage, marks[-1])]
-        wholes = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
-        return replace(self.state, session=session, wholes=wholes, outdated=0, restored=False)
+        branches = [(number, marks) for number, marks in self.state.full_syncs if not descends_from(lineage, marks[-1])]
+        full_syncs = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
+        return replace(self.state, synced_session=session, full_syncs=full_syncs, stale_through=0, restored=False)
 
     def end_session(self) -> None:
         """Refuse further changes from the owner's current session, and roll back an incomplete transaction."""
-        self._opening = None
+        self._handshake = None
         if self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
 
-    def remember(self, **facts: Any) -> None:
+    def try_save_state(self, **facts: Any) -> None:
         """Store new values for fields of `state`.
 
         Does nothing while a transaction of the owner's changes is open. The caller tries again later.
@@ -316,22 +324,22 @@ class KeptQueue:
             with self._transaction(replace(self.state, **facts)):
                 pass
 
-    def witness(self, asking: NodeId, news: pb.Question, owner_name: str, asking_name: str) -> None:
-        """Record that the owner works without a keeper, that `asking` may take over its mail, or what it has taken."""
+    def record_as_witness(self, caller: NodeId, news: pb.Question, owner_name: str, caller_name: str) -> None:
+        """Record that the owner works without a keeper, that `caller` may take over its mail, or what it has taken."""
         state = self.state
-        heirs = {*self.state.heirs, asking}
+        heirs = {*self.state.possible_heirs, caller}
         if not state.owner:
             owner = NodeId(news.owner)
-            state = KeptState(owner, owner_name, phase=KeeperState.TAKEN, members=(owner,))
+            state = KeptState(owner, owner_name, phase=KeeperState.EMPTY, members=(owner,))
         if news.outdated:
-            state = replace(state, outdated=news.outdated)
+            state = replace(state, stale_through=news.outdated)
         else:
-            state = replace(state, heirs=tuple(sorted(heirs - {asking} if news.complete else heirs)))
+            state = replace(state, possible_heirs=tuple(sorted(heirs - {caller} if news.complete else heirs)))
         if state == self.state and not news.record:
             return
         if news.record or self._connection.in_transaction:  # the owner reads the record when it begins a session
             self.end_session()
-        with self._transaction(replace(state, heir_name=asking_name) if news.record else state):
+        with self._transaction(replace(state, heir_name=caller_name) if news.record else state):
             self._replace("taken", sorted(news.record.items()))
 
     # -- taking over ---------------------------------------------------------------------------------------------------
@@ -339,10 +347,10 @@ class KeptQueue:
     def begin_takeover(self, held: bool) -> None:
         """Record that the mail is being taken over, and whether it is to be held."""
         self.end_session()
-        with self._transaction(replace(self._advance(Event.TAKEOVER_BEGUN), held=held)):
+        with self._transaction(replace(self._compute_next_state(Event.TAKEOVER_BEGUN), held=held)):
             pass
 
-    def read(self, after: str = "") -> list[KeptMessage]:
+    def read_batch(self, after: str = "") -> list[KeptMessage]:
         """Return the next batch of copies to take over: those whose queue ids follow `after`, sorted by id.
 
         Text is fetched as one row for all messages, because each row makes the thread wait for the interpreter's lock.
@@ -355,25 +363,25 @@ class KeptQueue:
         rows = [_MessageRow(*row) for row in listed]
         if not rows:
             return []
-        ends = rows[0].queue_id, rows[-1].queue_id
+        id_range = rows[0].queue_id, rows[-1].queue_id
         within = "WHERE queue_id BETWEEN ? AND ? ORDER BY queue_id"
         deliveries: defaultdict[str, list[Any]] = defaultdict(list)
         for queue_id, columns in self._query_json(
             "SELECT json_group_array(json_array(queue_id, json(columns)))"
             f" FROM (SELECT * FROM delivery {within}, copy)",
-            ends,
+            id_range,
         ):
             deliveries[queue_id].append(columns)
         notes = dict(
             self._query_json(
                 f"SELECT json_group_array(json_array(queue_id, json(notes))) FROM (SELECT * FROM history {within})",
-                ends,
+                id_range,
             )
         )
         contents: dict[str, list[bytes]] = {}
         size_bytes = 0
         for queue_id, content in self._connection.execute(
-            f"SELECT queue_id, content FROM piece {within}, number", ends
+            f"SELECT queue_id, content FROM piece {within}, number", id_range
         ):
             if size_bytes > STEP_BYTES and queue_id not in contents:
                 rows = [row for row in rows if row.queue_id < queue_id]
@@ -395,11 +403,11 @@ class KeptQueue:
         items: list[Any] = json.loads(self._connection.execute(query, values).fetchone()[0])
         return items
 
-    def find_newer(self, sessions: Mapping[str, int], mark: Mark | None) -> list[str]:
+    def find_newer(self, sessions: Mapping[str, int], position: LineagePosition | None) -> list[str]:
         """Return the ids of the messages for which this file is more recent than another keeper's copies.
 
-        `sessions` maps each queue id to the session in which the other keeper got its copy. `mark` is the last point in
-        the history of the owner's queue that the other keeper has seen.
+        `sessions` maps each queue id to the session in which the other keeper got its copy. `position` is the last
+        point in the history of the owner's queue that the other keeper has seen.
         """
         if self._connection.in_transaction:  # the other keeper must not rely on a group that may never be complete
             self.end_session()
@@ -408,8 +416,8 @@ class KeptQueue:
             for some in split_rows(list(sessions)):
                 query = f"SELECT queue_id, session FROM {table} WHERE queue_id IN ({', '.join('?' * len(some))})"
                 known.update(self._connection.execute(query, some))
-        whole = self.state.find_whole(mark)
-        return sorted(key for key, session in sessions.items() if max(whole, known.get(key, 0)) > session)
+        synced_session = self.state.find_synced_session(position)
+        return sorted(key for key, session in sessions.items() if max(synced_session, known.get(key, 0)) > session)
 
     def find_excluded(self, tags: Sequence[str]) -> set[str]:
         """Return the ids of the messages of which a node with these tags may not have a copy."""
@@ -426,24 +434,24 @@ class KeptQueue:
             taken += [queue_id for queue_id, count in rows if count >= adoptions[queue_id]]
         return taken
 
-    def finish_step(self, taken: Mapping[str, int], left: Sequence[str] = ()) -> None:
+    def finish_batch(self, taken: Mapping[str, int], superseded: Sequence[str] = ()) -> None:
         """Record that a batch of copies was moved into this node's queue, and delete their content from this file.
 
         `taken` maps their queue ids to their numbers of takeovers. The messages in `left` were not moved, because
         another node has a newer version, and are deleted entirely.
         """
         with self._transaction(self.state):
-            self._delete(left)
+            self._delete(superseded)
             self._delete(list(taken), _CONTENT)
             self._replace("taken", list(taken.items()))
             for some in split_rows(list(taken)):
-                marks = ", ".join("?" * len(some))
-                self._connection.execute(f"UPDATE message SET columns = '' WHERE queue_id IN ({marks})", some)
+                placeholders = ", ".join("?" * len(some))
+                self._connection.execute(f"UPDATE message SET columns = '' WHERE queue_id IN ({placeholders})", some)
 
-    def retire(self) -> None:
+    def drop_copies(self) -> None:
         """Delete all remaining copies, but keep the records of takeovers and sessions for other nodes' questions."""
         self.end_session()
-        with self._transaction(self._advance(Event.COPIES_GONE)):
+        with self._transaction(self._compute_next_state(Event.COPIES_GONE)):
             self._connection.execute("DELETE FROM message WHERE columns != ''")
             for table in _CONTENT:
                 self._connection.execute(f"DELETE FROM {table}")
@@ -459,16 +467,16 @@ class KeptQueue:
 
     def close(self) -> None:
         """Close the file, and roll back an incomplete transaction."""
-        self._opening = None
+        self._handshake = None
         self._connection.close()
 
     def remove(self) -> None:
         """Close and delete the file durably: copies that a power cut brought back could be delivered again."""
         self.close()
         for suffix in _FILE_SUFFIXES:
-            remove_file(self._folder / f"{self.queue}{SUFFIX}{suffix}")
+            remove_file(self._folder / f"{self.queue_uuid}{SUFFIX}{suffix}")
 
-    def _advance(self, event: Event) -> KeptState:
+    def _compute_next_state(self, event: Event) -> KeptState:
         return replace(self.state, phase=KEEPER_TRANSITIONS[self.state.phase, event])
 
     @contextmanager
@@ -484,7 +492,9 @@ class KeptQueue:
 
     def _commit(self, state: KeptState) -> None:
         """Write the parts of `state` that have changed, and commit the open transaction."""
-        old, new = ((item.owner, item.owner_name, item.session, item.phase.value) for item in (self.state, state))
+        old, new = (
+            (item.owner, item.owner_name, item.synced_session, item.phase.value) for item in (self.state, state)
+        )
         if new != old:
             self._connection.execute("DELETE FROM state")
             self._replace("state", [new])
@@ -495,22 +505,22 @@ class KeptQueue:
 
     def _replace(self, table: str, rows: Sequence[Row]) -> None:
         if rows:
-            marks = ", ".join("?" * len(rows[0]))
-            insert_all(self._connection, f"INSERT OR REPLACE INTO {table} VALUES ({marks})", rows)
+            placeholders = ", ".join("?" * len(rows[0]))
+            insert_all(self._connection, f"INSERT OR REPLACE INTO {table} VALUES ({placeholders})", rows)
 
     def _delete(self, queue_ids: Sequence[str], tables: Sequence[str] = ("message", *_CONTENT)) -> None:
         for some in split_rows(queue_ids):
-            marks = ", ".join("?" * len(some))
+            placeholders = ", ".join("?" * len(some))
             for table in tables:
-                self._connection.execute(f"DELETE FROM {table} WHERE queue_id IN ({marks})", some)
+                self._connection.execute(f"DELETE FROM {table} WHERE queue_id IN ({placeholders})", some)
 
 
-def find_kept(folder: Path, suffix: str = SUFFIX) -> list[str]:
+def list_kept_queues(folder: Path, suffix: str = SUFFIX) -> list[str]:
     """Return the ids of the other nodes' queues whose copies are in `folder`, in files with the given suffix."""
     return sorted(path.name.removesuffix(suffix) for path in folder.glob(f"*{suffix}"))
 
 
-def count_kept(folder: Path) -> int:
+def count_kept_messages(folder: Path) -> int:
     """Count the copies in `folder` without changing anything. A file that cannot be read counts as one copy."""
     count = 0
     for path in folder.absolute().glob(f"*{SUFFIX}"):
@@ -527,9 +537,9 @@ def is_damage(error: BaseException) -> bool:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
-def set_aside(folder: Path, queue: str) -> None:
+def set_aside(folder: Path, queue_uuid: str) -> None:
     """Rename a damaged file that is closed, so that its owner can make new copies and an operator can inspect it."""
     for suffix in _FILE_SUFFIXES:
-        path = folder / f"{queue}{SUFFIX}{suffix}"
+        path = folder / f"{queue_uuid}{SUFFIX}{suffix}"
         if path.exists():
-            path.replace(folder / f"{queue}{DAMAGED_SUFFIX}{suffix}")
+            path.replace(folder / f"{queue_uuid}{DAMAGED_SUFFIX}{suffix}")

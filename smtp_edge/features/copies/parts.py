@@ -7,7 +7,7 @@ import math
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges
+from smtp_edge.features.copies.capture import CopiedMessage, LineagePosition, QueueChanges
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 PART_BYTES = 1024 * 1024
@@ -34,12 +34,12 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
         if message.end_piece is None and count * PART_BYTES >= message.size_bytes:
             part.messages.add(queue_id=message.queue_id, columns=message.columns, header_bytes=message.header_bytes)
             size_bytes += len(message.columns)
-    for queue_id, copy, columns in changes.deliveries:
+    for queue_id, delivery_number, columns in changes.deliveries:
         if size_bytes > PART_BYTES:
             yield part
             part = pb.Part()
             size_bytes = 0
-        part.deliveries.add(queue_id=queue_id, copy=copy, columns=columns)
+        part.deliveries.add(queue_id=queue_id, copy=delivery_number, columns=columns)
         size_bytes += len(columns)
     for queue_id, notes in changes.histories:
         if size_bytes > PART_BYTES:
@@ -50,25 +50,25 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
         size_bytes += len(notes)
     part.ended.extend(changes.ended)
     part.number = number
-    part.whole = changes.whole
-    if changes.mark is not None:
-        part.mark.CopyFrom(encode_mark(changes.mark))
+    part.whole = changes.ends_sync
+    if changes.position is not None:
+        part.mark.CopyFrom(encode_position(changes.position))
     yield part
 
 
-def encode_mark(mark: Mark | None) -> pb.Mark:
+def encode_position(position: LineagePosition | None) -> pb.Mark:
     """Convert a point in the history of a queue to protobuf. None becomes a message whose `start` is 0."""
-    return pb.Mark(start=mark.start, stored=mark.stored) if mark is not None else pb.Mark()
+    return pb.Mark(start=position.start_id, stored=position.stored_count) if position is not None else pb.Mark()
 
 
-def decode_mark(mark: pb.Mark) -> Mark | None:
+def decode_position(position: pb.Mark) -> LineagePosition | None:
     """Convert a point in a queue's history from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
-    return Mark(mark.start, mark.stored) if mark.start else None
+    return LineagePosition(position.start, position.stored) if position.start else None
 
 
-def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[Mark, ...]:
+def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[LineagePosition, ...]:
     """Convert the history of a queue, which has one item for each start of its node, from protobuf."""
-    return tuple(Mark(mark.start, mark.stored) for mark in marks)
+    return tuple(LineagePosition(position.start, position.stored) for position in marks)
 
 
 async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:

@@ -39,7 +39,7 @@ from smtp_edge.features.copies.status import CopiesStatus
 from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
-SortRestored = Callable[[Sequence[Recalled], Container[str]], Awaitable[Set[Key]]]
+ReconcileRestored = Callable[[Sequence[Recalled], Container[str]], Awaitable[Set[Key]]]
 """Ends or holds the mail that memos show to be restored, except the given messages, and returns what it has changed."""
 
 
@@ -48,7 +48,7 @@ class SecondCopies:
 
     If this node's mail has or had copies, `store` is a `CopiedStore` and `record` is required. `settings` returns the
     current settings, `routes` the current routes, and `clock` the time for lines of history. This class implements
-    `Heir` for its `Keeper`.
+    `LocalNode` for its `Keeper`.
     """
 
     def __init__(
@@ -84,10 +84,10 @@ class SecondCopies:
                 name=name,
                 settings=settings,
                 routes=routes,
-                copy_again=store.copy_again,
-                on_taken=self._give_up,
-                on_unknown=observer.hold_unknown,
-                on_sure=observer.resume_sending,
+                sync_page=store.sync_page,
+                on_taken=self._drop_taken,
+                on_lost_log=observer.hold_unknown,
+                on_resume=observer.resume_sending,
             )
         self._tasks = BackgroundTasks()
         self._handover = asyncio.Lock()
@@ -98,12 +98,12 @@ class SecondCopies:
         self._adopted: set[str] = set()
         """The queue ids of the mail that was taken over while `awaits_memos`. It does not come from a backup."""
 
-    def check_memos(self, sort: SortRestored) -> None:
-        """Pass the memos of the other nodes to `sort` before older mail is sent. Call this before `start`."""
+    def reconcile_with_memos(self, reconcile: ReconcileRestored) -> None:
+        """Pass the memos of the other nodes to `reconcile` before older mail is sent. Call this before `start`."""
 
         async def on_memos(recalled: Sequence[Recalled]) -> None:
             async with self._handover:
-                if changed := await sort(recalled, self._adopted):
+                if changed := await reconcile(recalled, self._adopted):
                     self._observer.keep(lambda claim: claim.key in changed)
 
         if self.feed is not None:
@@ -119,16 +119,16 @@ class SecondCopies:
         self._tasks.start("copies.keeper", self.keeper.run)
         self._tasks.start("copies.shrink", self.keeper.shrink_files)
         if self.feed is not None:
-            self._tasks.start("copies.judge", self.feed.judge)
-            self._tasks.start("copies.former_keepers", self.feed.ask_former)
-            if self.feed.wanted:
-                self._tasks.start("copies.feed", self.feed.serve)
-                self._tasks.start("copies.witnesses", self.feed.meet_witnesses)
+            self._tasks.start("copies.judge", self.feed.watch_lease)
+            self._tasks.start("copies.former_keepers", self.feed.run_recovery)
+            if self.feed.is_enabled:
+                self._tasks.start("copies.feed", self.feed.run_sessions)
+                self._tasks.start("copies.witnesses", self.feed.collect_log_ids)
 
     async def stop(self) -> None:
         """Let the keeper of this node confirm the last changes, and stop the background tasks."""
         if self.feed is not None:
-            await self.feed.drain()
+            await self.feed.flush()
         await self._tasks.stop()
         if self.feed is not None:
             self.feed.close()
@@ -139,11 +139,11 @@ class SecondCopies:
         feed = self.feed
         if feed is None:
             return CopiesStatus(owners=owners)
-        return CopiesStatus(feed.wanted, feed.keeper, feed.asks, owners)
+        return CopiesStatus(feed.is_enabled, feed.synced_keeper_name, feed.is_in_doubt, owners)
 
-    async def _give_up(self, adoptions: Mapping[str, int], relay: str) -> None:
+    async def _drop_taken(self, adoptions: Mapping[str, int], heir_name: str) -> None:
         """End the messages that another node has taken over, except those that have come back here since."""
-        note = HistoryNote(self._clock(), HistoryEvent.MOVED, detail=f"{GONE[WaitReason.TAKEN_OVER]}{relay}")
+        note = HistoryNote(self._clock(), HistoryEvent.MOVED, detail=f"{GONE[WaitReason.TAKEN_OVER]}{heir_name}")
         items = list(adoptions.items())
         lost: set[str] = set()
         async with self._handover:
@@ -159,20 +159,20 @@ class SecondCopies:
         """Return True if this node may take over mail without a majority agreeing that its owner is dead."""
         return self._settings().copies_takeover == "alone"
 
-    def describe_queue(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
+    def answer_as_owner(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
         """Tell the node `keeper` which queue this node has now, and whether the copies at `keeper` are needed."""
         if self.feed is not None:
-            return self.feed.answer(keeper, question)
+            return self.feed.answer_as_owner(keeper, question)
         return pb.Answer(own_queue=self._record.queue if self._record is not None else "")
 
-    async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], received: Mapping[str, str]) -> None:
+    async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], forwarded: Mapping[str, str]) -> None:
         """Add messages of another node to the queue, and have them delivered unless they need a hold."""
         detail = str(AdoptionLine(state.owner_name, is_held=bool(state.held)))
         arrivals = [
             (
                 {
                     **item.message,
-                    "delivery": [self._hold(self._limit_pause(row), state) for row in item.message["delivery"]],
+                    "delivery": [self._hold(self._clamp_retry_time(row), state) for row in item.message["delivery"]],
                 },
                 MailData(len(item.content), item.content, header=item.content[: item.header_bytes]),
             )
@@ -182,13 +182,13 @@ class SecondCopies:
             if self.awaits_memos:
                 self._adopted.update(item.queue_id for item in messages)
             added = await self._store.adopt(
-                arrivals, HistoryNote(self._clock(), HistoryEvent.ADOPTED, detail=detail), received
+                arrivals, HistoryNote(self._clock(), HistoryEvent.ADOPTED, detail=detail), forwarded
             )
         self._observer.taken_over(state.owner_name, added, done=False)
         if self.feed is not None:
-            await self.feed.wait_until_caught_up()
+            await self.feed.wait_for_window()
 
-    def _limit_pause(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _clamp_retry_time(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a delivery that is due after the longest pause at most. Its owner's clock may have been ahead."""
         latest_us = to_us(self._clock() + timedelta(seconds=self._settings().retry_max_s))
         return {**row, "due_at": latest_us} if (row["due_at"] or 0) > latest_us else row
@@ -199,18 +199,18 @@ class SecondCopies:
             row = add_hold(row, Hold(Holder.POLICY, words=f"taken over by a node that may not send it ({refusal})"))
         return add_hold(row, FROM_OLD_COPY) if state.held else row
 
-    async def wait_copied(self, asking: NodeId) -> None:
-        """Wait, for a few seconds at most, until the mail in the queue has a second copy. `asking` waits meanwhile."""
+    async def wait_until_synced(self, caller: NodeId) -> None:
+        """Wait, for a few seconds at most, until the mail in the queue has a second copy. `caller` waits meanwhile."""
         if self.feed is not None and self._store.entries_count:
-            await self.feed.wait_copied(asking)
+            await self.feed.wait_until_synced(caller)
 
-    async def find_safe(self, queue_ids: Sequence[str]) -> list[str]:
+    async def find_durable(self, queue_ids: Sequence[str]) -> list[str]:
         """Return those of the messages that would survive the loss of this disk: they have ended, or have a copy."""
         feed = self.feed
-        if feed is not None and feed.keeper:
-            is_confirmed = await feed.confirm()
-            if is_confirmed and feed.keeper:  # the keeper may have been lost during the wait
-                return [key for key in queue_ids if not (feed.is_left_out(key) or feed.is_on_its_way(key))]
+        if feed is not None and feed.synced_keeper_name:
+            is_safe = await feed.wait_until_safe()
+            if is_safe and feed.synced_keeper_name:  # the keeper may have been lost during the wait
+                return [key for key in queue_ids if not (feed.is_left_out(key) or feed.is_uploading(key))]
         waiting = await self._store.find_waiting(queue_ids)
         return [queue_id for queue_id in queue_ids if queue_id not in waiting]
 

@@ -36,7 +36,7 @@ class _Upload:
     waiters: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
-    def left_bytes(self) -> int:
+    def remaining_bytes(self) -> int:
         return self.message.size_bytes - self.sent_pieces * parts.PART_BYTES
 
 
@@ -45,7 +45,7 @@ class Uploads:
 
     def __init__(self) -> None:
         self._uploads: dict[str, _Upload] = {}
-        self._is_clients_turn = False
+        self._prefers_awaited = False
 
     @property
     def queue_ids(self) -> Set[str]:
@@ -66,39 +66,43 @@ class Uploads:
         if not self._uploads and sum(message.size_bytes for message in changes.messages) <= parts.PART_BYTES:
             return changes
         self._add(changes)
-        if changes.whole:  # the keeper then deletes the copies of earlier sessions, with all pieces of the same ids
+        if changes.ends_sync:  # the keeper then deletes the copies of earlier sessions, with all pieces of the same ids
             for upload in self._uploads.values():
                 upload.sent_pieces = 0
 
-        def is_unhurried(upload: _Upload) -> bool:
+        def is_background(upload: _Upload) -> bool:
             return not upload.waiters and upload.message.queue_id not in awaited
 
-        messages = _complete_small(sorted(self._list_open(), key=lambda item: (is_unhurried(item), item.left_bytes)))
-        self._is_clients_turn = not self._is_clients_turn
-        if not changes.whole:
+        messages = _complete_small(
+            sorted(self._list_open(), key=lambda item: (is_background(item), item.remaining_bytes))
+        )
+        self._prefers_awaited = not self._prefers_awaited
+        if not changes.ends_sync:
             oldest_first = self._list_open()
-            messages += _advance(sorted(oldest_first, key=is_unhurried) if self._is_clients_turn else oldest_first)
-        whole_rows = _list_rows(self._uploads[message.queue_id] for message in messages if message.end_piece is None)
-        complete = {message.queue_id for message in whole_rows.messages}
+            messages += _take_next_pieces(
+                sorted(oldest_first, key=is_background) if self._prefers_awaited else oldest_first
+            )
+        finished_rows = _list_rows(self._uploads[message.queue_id] for message in messages if message.end_piece is None)
+        complete = {message.queue_id for message in finished_rows.messages}
         return replace(
             changes,
             messages=messages,
-            deliveries=[*whole_rows.deliveries, *(row for row in changes.deliveries if row[0] not in complete)],
-            histories=[*whole_rows.histories, *(row for row in changes.histories if row[0] not in complete)],
+            deliveries=[*finished_rows.deliveries, *(row for row in changes.deliveries if row[0] not in complete)],
+            histories=[*finished_rows.histories, *(row for row in changes.histories if row[0] not in complete)],
         )
 
-    def when_done(self, queue_id: str, then: Callable[[bool], None]) -> None:
-        """Call `then` with True when a message is not on its way any more, or with False if it is abandoned."""
+    def when_done(self, queue_id: str, on_done: Callable[[bool], None]) -> None:
+        """Call `on_done` with True when a message is not on its way any more, or with False if it is abandoned."""
         if queue_id in self._uploads:
-            self._uploads[queue_id].waiters.append(then)
+            self._uploads[queue_id].waiters.append(on_done)
         else:
-            then(True)
+            on_done(True)
 
-    def confirm(self) -> None:
+    def note_ack(self) -> None:
         """Record that the keeper has the last batch on disk."""
         for queue_id in [queue_id for queue_id, upload in self._uploads.items() if upload.is_done]:
-            for then in self._uploads.pop(queue_id).waiters:
-                then(True)
+            for on_done in self._uploads.pop(queue_id).waiters:
+                on_done(True)
 
     def restart(self) -> QueueChanges:
         """Begin all uploads again for a new session, and return their rows, which its first batch has to begin with."""
@@ -109,10 +113,10 @@ class Uploads:
 
     def abandon(self) -> None:
         """Drop all uploads, because there is no keeper."""
-        waiters = [then for upload in self._uploads.values() for then in upload.waiters]
+        waiters = [on_done for upload in self._uploads.values() for on_done in upload.waiters]
         self._uploads.clear()
-        for then in waiters:
-            then(False)
+        for on_done in waiters:
+            on_done(False)
 
     def _add(self, changes: QueueChanges) -> None:
         for message in changes.messages:
@@ -121,9 +125,9 @@ class Uploads:
                 upload.sent_pieces = 0
             upload.message = message
             upload.deliveries = {}
-        for queue_id, copy, columns in changes.deliveries:
+        for queue_id, delivery_number, columns in changes.deliveries:
             if queue_id in self._uploads:
-                self._uploads[queue_id].deliveries[copy] = columns
+                self._uploads[queue_id].deliveries[delivery_number] = columns
         for queue_id, notes in changes.histories:
             if queue_id in self._uploads:
                 self._uploads[queue_id].notes = notes
@@ -139,18 +143,18 @@ def _complete_small(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
     messages = []
     room_bytes = parts.PART_BYTES
     for upload in uploads:
-        if upload.left_bytes <= room_bytes:
-            room_bytes -= upload.left_bytes
+        if upload.remaining_bytes <= room_bytes:
+            room_bytes -= upload.remaining_bytes
             messages.append(_take_piece(upload))
     return messages
 
 
-def _advance(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
+def _take_next_pieces(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
     """Return the next piece of each upload, for as long as they fit into one share."""
     messages = []
     room_bytes = parts.PART_BYTES
     for upload in uploads:
-        room_bytes -= min(upload.left_bytes, parts.PART_BYTES)
+        room_bytes -= min(upload.remaining_bytes, parts.PART_BYTES)
         if room_bytes < 0:
             break
         messages.append(_take_piece(upload))
@@ -160,7 +164,7 @@ def _advance(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
 def _take_piece(upload: _Upload) -> CopiedMessage:
     """Return the message with only its next piece, and record that this piece is sent."""
     first_piece = upload.sent_pieces
-    upload.is_done = upload.left_bytes <= parts.PART_BYTES
+    upload.is_done = upload.remaining_bytes <= parts.PART_BYTES
     upload.sent_pieces += 1
     return replace(upload.message, first_piece=first_piece, end_piece=None if upload.is_done else upload.sent_pieces)
 
@@ -169,6 +173,10 @@ def _list_rows(uploads: Iterable[_Upload]) -> QueueChanges:
     by_id = {upload.message.queue_id: upload for upload in uploads}
     return QueueChanges(
         [upload.message for upload in by_id.values()],
-        [(key, copy, columns) for key, upload in by_id.items() for copy, columns in upload.deliveries.items()],
+        [
+            (key, delivery_number, columns)
+            for key, upload in by_id.items()
+            for delivery_number, columns in upload.deliveries.items()
+        ],
         [(key, upload.notes) for key, upload in by_id.items() if upload.notes],
     )

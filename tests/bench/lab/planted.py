@@ -59,13 +59,13 @@ BUGS: dict[str, Sequence[Patch]] = {
         )
     ],
     "copying_off": [Patch(Feed.__init__, "settings().copies > 1", "False")],
-    "250_before_the_copy": [Patch(Feed.wait_kept, "self._owner.when_kept(", "(lambda then, _: then(True))(")],
-    "copies_on_own_machine": [Patch(Cluster.find_candidates, "node.node_id not in machine", "True")],
+    "250_before_the_copy": [Patch(Feed.wait_for_ack, "self._owner.when_acked(", "(lambda then, _: then(True))(")],
+    "copies_on_own_machine": [Patch(Cluster.find_candidates, "node.node_id not in local_workers", "True")],
     "copies_ignore_tags": [Patch(capture.leave_out, "if not (refused or left_out):", "if True:")],
     "keeper_drops_orphans": [
-        Patch(states.judge_orphans, "return TakeoverVerdict.TAKE_OVER", "return TakeoverVerdict.DROP")
+        Patch(states.decide_takeover, "return TakeoverVerdict.TAKE_OVER", "return TakeoverVerdict.DROP")
     ],
-    "owner_keeps_what_was_taken": [Patch(Feed._give_up_taken, "if taken:", "if False:")],
+    "owner_keeps_what_was_taken": [Patch(Feed._receive_takeover_report, "if taken:", "if False:")],
     "keeper_misses_ends": [Patch(Feed.add, "self._owner.add(changes)", "self._owner.add(replace(changes, ended=[]))")],
     "takeover_drops_tls_rule": [
         Patch(RoutingShell.find_forbidden, "return self._engine", "return None and self._engine")
@@ -102,15 +102,15 @@ BUGS: dict[str, Sequence[Patch]] = {
     # After a takeover of an empty queue, the keeper never takes over again.
     "empty_takeover": [
         Patch(
-            KeptQueue.open,
-            "self._advance(Event.SESSION_OPENED)",
-            "self._advance(Event.SESSION_OPENED) if self.count_taken() else self.state",
+            KeptQueue.open_session,
+            "self._compute_next_state(Event.SESSION_OPENED)",
+            "self._compute_next_state(Event.SESSION_OPENED) if self.count_own_takeovers() else self.state",
         )
     ],
     # A keeper does not notice that the owner's queue is a restored backup.
     "restore_drops_copies": [
         Patch(states.descends_from, "return any(", "return True or any("),
-        Patch(KeptQueue.is_ahead_of, "opening.session <= self.latest or ", ""),
+        Patch(KeptQueue.is_ahead_of, "opening.session <= self.written_session or ", ""),
     ],
     # -- syncs
     "queue_is_not_synced": [Patch(SQLiteStore._connect, "synchronous = FULL", "synchronous = NORMAL")],
@@ -146,10 +146,10 @@ BUGS: dict[str, Sequence[Patch]] = {
     ],
     "full_memo_ends_the_rest": [Patch(QueueMemo.find_left, "queue_id > self.waiting.last_id", "False")],
     # -- second batches
-    "one_page_is_copied": [Patch(Feed._copy_waiting, "while after:", "while False:")],
+    "one_page_is_copied": [Patch(Feed._run_full_sync, "while after:", "while False:")],
     "one_step_is_taken_over": [Patch(Keeper._take_over, "after = messages[-1].queue_id", 'after = "~"')],
     "one_page_of_takeovers_is_told": [Patch(Keeper._report_taken, "len(taken), IDS_MAX)", "len(taken), 10**6)")],
-    "one_step_is_given_up": [Patch(SecondCopies._give_up, "len(items), STEP_COUNT_MAX)", "len(items), 10**6)")],
+    "one_step_is_given_up": [Patch(SecondCopies._drop_taken, "len(items), STEP_COUNT_MAX)", "len(items), 10**6)")],
     "one_step_of_an_export_leaves": [
         Patch(export.export_mail, "len(written), STEP_COUNT_MAX)", "len(written), 10**6)")
     ],
@@ -169,9 +169,9 @@ BUGS: dict[str, Sequence[Patch]] = {
     "one_piece_of_a_file_is_copied": [
         Patch(parts._read_pieces, "range(message.first_piece,", "range(message.first_piece * 2,")
     ],
-    "pieces_are_taken_over_backwards": [Patch(KeptQueue.read, "{within}, number", "{within}, number DESC")],
+    "pieces_are_taken_over_backwards": [Patch(KeptQueue.read_batch, "{within}, number", "{within}, number DESC")],
     "large_step_skips_messages": [
-        Patch(KeptQueue.read, "rows = [row for row in rows if row.queue_id < queue_id]", "pass")
+        Patch(KeptQueue.read_batch, "rows = [row for row in rows if row.queue_id < queue_id]", "pass")
     ],
     "spool_file_is_cut_short": [Patch(spool.write_whole, 'data.inline or b""', "data.inline[:3000]")],
     "file_is_removed_after_one_delivery": [

@@ -340,8 +340,8 @@ def test_mail_of_a_removed_worker_is_found(tmp_path: Path) -> None:
 def test_a_removed_worker_that_keeps_copies_is_not_empty(tmp_path: Path) -> None:
     (tmp_path / "worker-2").mkdir()
     kept, opening = KeptQueue(tmp_path / "worker-2" / "copies", "q"), copies_pb2.Opening(session=1)
-    kept.open(NodeId("owner"), opening)
-    kept.add(opening, copies_pb2.Part(number=1, messages=[copies_pb2.Message(queue_id="m", columns="{}")]))
+    kept.open_session(NodeId("owner"), opening)
+    kept.apply_part(opening, copies_pb2.Part(number=1, messages=[copies_pb2.Message(queue_id="m", columns="{}")]))
     kept.close()
     (item,) = find_stranded(settings(node={"name": "a", "data_dir": tmp_path}))
     assert (item.worker, item.count) == (Worker(2, 1), 1)

@@ -230,7 +230,7 @@ def test_a_failing_schedule_is_shrunk_to_the_fault_that_matters(monkeypatch: pyt
 
 @pytest.mark.slow
 def test_mail_lost_with_a_disk_breaks_the_invariant_if_a_keeper_had_copies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("smtp_edge.features.copies.keeper.judge_orphans", lambda *_, **__: TakeoverVerdict.DROP)
+    monkeypatch.setattr("smtp_edge.features.copies.keeper.decide_takeover", lambda *_, **__: TakeoverVerdict.DROP)
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.destroy("a", at=4)
         with pytest.raises(InvariantError, match="is on no disk"):
@@ -300,7 +300,7 @@ def test_mail_that_stands_still_while_health_is_ok_breaks_an_invariant(monkeypat
 
 @pytest.mark.slow
 def test_new_mail_must_leave_the_last_machine_if_it_needs_no_majority(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Electorate, "find_heard_at", Electorate.find_backed_at)
+    monkeypatch.setattr(Electorate, "find_any_ack_time", Electorate.find_quorum_ack_time)
     with build_pair(copies=2, copies_takeover="alone") as mesh:
         mesh.relay("c")
         mesh.kill("b", at=4)

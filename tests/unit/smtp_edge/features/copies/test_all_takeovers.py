@@ -1,6 +1,6 @@
 """An exhaustive search of small clusters for a returning owner that sends mail which its keeper has taken over.
 
-While the owner is away, its keeper asks some of the witnesses, and takes over if `judge_orphans` lets it. Afterwards
+While the owner is away, its keeper asks some of the witnesses, and takes over if `decide_takeover` lets it. Afterwards
 any relays lose their disks, and any are absent when the owner returns. The real `Owner` then decides. The search has
 no time but the owner's deadlines, and a witness knows only that it has agreed, which is the least that it can know.
 """
@@ -17,7 +17,7 @@ import pytest
 from gossip.linkstate import NodeId
 from gossip.status import MembershipView
 from smtp_edge.features.copies.owner import Owner
-from smtp_edge.features.copies.states import Orphans, TakeoverVerdict, Vote, judge_orphans
+from smtp_edge.features.copies.states import TakeoverFacts, TakeoverVerdict, Vote, decide_takeover
 
 OWNER = NodeId("owner")
 KEEPER = NodeId("keeper")
@@ -37,24 +37,24 @@ class Course:
     @property
     def is_taken(self) -> bool:
         away_s = dict.fromkeys({OWNER, *self.others} - {KEEPER, *self.agreed}, 60.0)
-        standing = MembershipView(len(self.others) + 1, dict.fromkeys(self.agreed, 0.0), away_s)
-        orphans = Orphans(OWNER, 1, {OWNER, *self.others} - {KEEPER}, current=True, abandoned=False)
-        votes = dict.fromkeys(self.agreed, Vote(away=True))
-        return judge_orphans(orphans, votes, standing, alone=False) is TakeoverVerdict.TAKE_OVER
+        membership = MembershipView(len(self.others) + 1, dict.fromkeys(self.agreed, 0.0), away_s)
+        facts = TakeoverFacts(OWNER, 1, {OWNER, *self.others} - {KEEPER}, is_up_to_date=True, owner_lost_queue=False)
+        votes = dict.fromkeys(self.agreed, Vote(sees_dead=True))
+        return decide_takeover(facts, votes, membership, alone=False) is TakeoverVerdict.TAKE_OVER
 
     def sends_older_mail(self, *, compares_pasts: bool = True) -> bool:
         """Return True if the owner sends its older mail without having given it up or held it."""
         owner = Owner([KEEPER], HOLD_S, 0, dict.fromkeys(self.others, "before") if compares_pasts else None)
-        owner.judge(math.inf, 0, self.others)
+        owner.update_lease(math.inf, 0, self.others)
         for node in sorted(self.others - self.absent):
             knows = node not in self.lost and (self.is_taken if node == KEEPER else node in self.agreed)
-            owner.note_survey(node, [KEEPER] if knows else [], 0, "after" if node in self.lost else "before")
+            owner.note_poll_reply(node, [KEEPER] if knows else [], 0, "after" if node in self.lost else "before")
         if KEEPER not in self.absent:
             if self.is_taken and KEEPER not in self.lost:
                 return False  # it names the mail
-            owner.note_answer(KEEPER, 0)
-        owner.surveying = False
-        owner.judge(math.inf, HOLD_S, self.others)
+            owner.note_report(KEEPER, 0)
+        owner.is_polling = False
+        owner.update_lease(math.inf, HOLD_S, self.others)
         return owner.may_send(HOLD_S, "older")
 
 

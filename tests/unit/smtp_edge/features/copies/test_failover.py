@@ -336,7 +336,7 @@ def test_an_owner_that_has_outlived_its_keeper_ends_the_wait_with_alone(build) -
 def test_mail_gets_its_copy_elsewhere_if_the_next_keeper_falls_silent_before_it_answers(build, monkeypatch) -> None:
     """After a freeze, gossip needs longer to miss a relay than clients wait for a copy."""
     site = build("abcd")
-    first, open_session, silent = site.keeper_of("a"), Feed._open, list[str]()
+    first, open_session, silent = site.keeper_of("a"), Feed._open_for_writing, list[str]()
 
     async def open_in_vain(feed: Feed, node: Any, connection: Any) -> Any:
         if feed._name == "a" and not silent:
@@ -346,7 +346,7 @@ def test_mail_gets_its_copy_elsewhere_if_the_next_keeper_falls_silent_before_it_
 
     site.mesh.freeze("a", 13)
     site.mesh.kill(first)
-    monkeypatch.setattr(Feed, "_open", open_in_vain)
+    monkeypatch.setattr(Feed, "_open_for_writing", open_in_vain)
     site.until(lambda: silent)
     site.mesh.send("a", "ann@example.org", at=site.mesh.now)
     site.until(lambda: site.mesh.accepted)
@@ -359,13 +359,13 @@ def test_a_client_waits_up_to_ten_seconds_for_a_keeper_that_is_opening_a_session
     build, monkeypatch, slow_s, copies
 ) -> None:
     """A keeper first finishes its takeover, and has that mail copied. Both are slow if a third relay is frozen."""
-    site, open_session = build("ab"), Keeper._open
+    site, open_session = build("ab"), Keeper._open_session
 
     async def open_slowly(keeper: Keeper, owner: Any, opening: Any) -> Any:
         await asyncio.sleep(slow_s)
         return await open_session(keeper, owner, opening)
 
-    monkeypatch.setattr(Keeper, "_open", open_slowly)
+    monkeypatch.setattr(Keeper, "_open_session", open_slowly)
     site.mesh.kill("b")
     site.mesh.restart("b")
     site.mesh.send("a", "ann@example.org", at=site.mesh.now + 0.1)
@@ -398,11 +398,11 @@ def test_without_a_majority_the_copies_wait_and_health_says_so(build) -> None:
 
 def test_a_keeper_opens_no_session_with_an_owner_that_it_considers_dead(build, monkeypatch) -> None:
     site = build("ab", copies_takeover="alone")
-    owner, opened, open_session = site.relays["a"].node_id, list[Any](), KeptQueue.open
+    owner, opened, open_session = site.relays["a"].node_id, list[Any](), KeptQueue.open_session
     site.keeper_of("a")
     monkeypatch.setattr("smtp_edge.features.copies.keeper.is_dead", lambda _standing, node: node == owner)
     monkeypatch.setattr(
-        KeptQueue, "open", lambda kept, node, *rest: opened.append(node) or open_session(kept, node, *rest)
+        KeptQueue, "open_session", lambda kept, node, *rest: opened.append(node) or open_session(kept, node, *rest)
     )
     site.mesh.restart("a")
     site.mesh.run(10)
@@ -1206,7 +1206,7 @@ def test_a_keeper_that_could_not_record_its_restore_does_not_deliver_its_old_cop
 
     site.mesh.kill("a")
     with monkeypatch.context() as patch:
-        patch.setattr(KeptQueue, "remember", fail)
+        patch.setattr(KeptQueue, "try_save_state", fail)
         site.start_with(keeper, backup)
         site.mesh.run(5)
     assert site.deliver() == [1]

@@ -22,17 +22,17 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, list_transfers, read_messages
 from smtp_edge.core.queue.sqlite.shrink import LOOK_S, STEP_S
 from smtp_edge.envelope import MailData
-from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges, merge
+from smtp_edge.features.copies.capture import CopiedMessage, LineagePosition, QueueChanges, merge
 from smtp_edge.features.copies.kept_queue import (
     KeptMessage,
     KeptQueue,
     SessionOverError,
-    count_kept,
-    find_kept,
+    count_kept_messages,
     is_damage,
+    list_kept_queues,
     set_aside,
 )
-from smtp_edge.features.copies.parts import encode_mark
+from smtp_edge.features.copies.parts import encode_position
 from smtp_edge.features.copies.states import KeeperState
 from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
@@ -184,7 +184,7 @@ async def test_mail_from_before_is_copied_when_it_is_asked_for(tmp_path: Path, k
     await store.open()
     assert not await keeper.read()
     after = ""
-    while after := await store.copy_again(after, 2):
+    while after := await store.sync_page(after, 2):
         pass
     assert [item.queue_id for item in await keeper.read()] == sorted(ids)
     await store.close()
@@ -192,7 +192,7 @@ async def test_mail_from_before_is_copied_when_it_is_asked_for(tmp_path: Path, k
 
 @pytest.mark.parametrize("claim", [True, False])
 async def test_a_message_that_is_refused_for_lack_of_a_copy_is_taken_back(store, keeper, claim) -> None:
-    keeper.answer, keeper.defers = False, True
+    keeper.answer, keeper.requires_copy = False, True
     with pytest.raises(StoreError, match="no other node has a copy"):
         await store.put(build_new(), claim=claim)
     assert (store.entries_count, await store.claim(10, AT), await keeper.read()) == (0, [], [])
@@ -202,18 +202,18 @@ async def test_a_message_that_is_refused_for_lack_of_a_copy_is_taken_back(store,
 
 
 async def test_a_message_cannot_be_claimed_while_it_may_yet_be_refused(store, keeper, monkeypatch) -> None:
-    async def wait_kept(queue_id: str) -> bool:
+    async def wait_for_ack(queue_id: str) -> bool:
         assert not await store.claim(10, AT)
         return True
 
-    keeper.defers = True
-    monkeypatch.setattr(keeper, "wait_kept", wait_kept)
+    keeper.requires_copy = True
+    monkeypatch.setattr(keeper, "wait_for_ack", wait_for_ack)
     assert not (await store.put(build_new(), claim=False)).claims
     assert [claim.delivery.attempts for claim in await store.claim(10, AT)] == [0]
 
 
 async def test_a_transfer_without_a_copy_stays_and_its_repeat_is_recognised(store, keeper) -> None:
-    keeper.answer, keeper.defers, new = False, True, build_new()
+    keeper.answer, keeper.requires_copy, new = False, True, build_new()
     with pytest.raises(StoreDoubt):
         await store.put(new, accept_token="token")
     keeper.answer = True
@@ -234,8 +234,8 @@ async def test_the_lineage_counts_starts_and_stored_messages(tmp_path: Path, kee
         for _ in range(count):
             await store.put(build_new())
         await store.close()
-    assert [mark.stored for mark in keeper.lineage] == [2, 0, 1, 0]
-    assert keeper.changes[-1].mark == keeper.lineage[2]
+    assert [position.stored_count for position in keeper.lineage] == [2, 0, 1, 0]
+    assert keeper.changes[-1].position == keeper.lineage[2]
 
 
 def test_after_a_takeover_no_session_changes_the_copies(tmp_path: Path) -> None:
@@ -243,15 +243,17 @@ def test_after_a_takeover_no_session_changes_the_copies(tmp_path: Path) -> None:
     kept = open_kept(tmp_path, first, build_part("taken", "left"))
     kept.begin_takeover(held=False)
     with pytest.raises(SessionOverError):
-        kept.add(first, pb.Part(number=9, ended=["taken"]))
-    kept.finish_step({"taken": 3})
-    assert kept.open(OWNER, second) == {"taken": 3}, "the owner learns what was taken before the takeover stopped"
-    kept.add(second, pb.Part(taken_noted=True))
-    assert (kept.count_taken(), [item.queue_id for item in kept.read()]) == (0, ["left"])
+        kept.apply_part(first, pb.Part(number=9, ended=["taken"]))
+    kept.finish_batch({"taken": 3})
+    assert kept.open_session(OWNER, second) == {"taken": 3}, (
+        "the owner learns what was taken before the takeover stopped"
+    )
+    kept.apply_part(second, pb.Part(taken_noted=True))
+    assert (kept.count_own_takeovers(), [item.queue_id for item in kept.read_batch()]) == (0, ["left"])
 
 
 @pytest.mark.parametrize(
-    ("columns", "phase", "taken"), [("", KeeperState.TAKEN, {"x": 1}), ("{}", KeeperState.KEEPING, {})]
+    ("columns", "phase", "taken"), [("", KeeperState.EMPTY, {"x": 1}), ("{}", KeeperState.KEEPING, {})]
 )
 def test_a_file_of_an_earlier_release_opens(tmp_path: Path, columns, phase, taken) -> None:
     """It stayed in the state "done" after an empty takeover, although new copies came."""
@@ -264,27 +266,32 @@ def test_a_file_of_an_earlier_release_opens(tmp_path: Path, columns, phase, take
         )
     kept = KeptQueue(tmp_path, "q")
     assert (kept.state.phase, kept.state.members) == (phase, (OWNER,))
-    assert kept.open(OWNER, build_opening(5)) == taken
+    assert kept.open_session(OWNER, build_opening(5)) == taken
 
 
 def test_while_copies_move_each_message_has_one_heir(tmp_path: Path) -> None:
     """Two relays have a part each. One knows more about those that were sent to it since."""
     before = open_kept(tmp_path / "b", build_opening(1), build_part("copied", "delivered", "left", whole=True))
     since = open_kept(tmp_path / "c", build_opening(2), build_part("copied", "new", ended=["delivered"]))
-    assert (before.state.session, before.latest, since.state.session, since.latest) == (1, 1, 0, 2)
+    assert (before.state.synced_session, before.written_session, since.state.synced_session, since.written_session) == (
+        1,
+        1,
+        0,
+        2,
+    )
 
-    def ask(asking: KeptQueue, other: KeptQueue) -> list[str]:
-        return other.find_newer({item.queue_id: item.session for item in asking.read()}, None)
+    def ask(caller: KeptQueue, other: KeptQueue) -> list[str]:
+        return other.find_newer({item.queue_id: item.session for item in caller.read_batch()}, None)
 
     assert ask(before, since) == ["copied", "delivered"]
     assert not ask(since, before)
     since.begin_takeover(held=False)
-    since.finish_step({"copied": 1, "new": 1})
-    since.retire()
-    before.finish_step({}, ask(before, since))
-    assert [item.queue_id for item in before.read()] == ["left"]
+    since.finish_batch({"copied": 1, "new": 1})
+    since.drop_copies()
+    before.finish_batch({}, ask(before, since))
+    assert [item.queue_id for item in before.read_batch()] == ["left"]
     since.close()
-    assert KeptQueue(tmp_path / "c", "q").latest == 2, "also after a restart"
+    assert KeptQueue(tmp_path / "c", "q").written_session == 2, "also after a restart"
 
 
 def test_no_keeper_relies_on_a_group_that_is_not_committed(tmp_path: Path) -> None:
@@ -292,29 +299,39 @@ def test_no_keeper_relies_on_a_group_that_is_not_committed(tmp_path: Path) -> No
 
 
 def test_a_whole_copy_replaces_only_what_it_descends_from(tmp_path: Path) -> None:
-    kept = open_kept(tmp_path, build_opening(9, Mark(1, 5), Mark(2, 0)), build_part(whole=True))
-    assert kept.find_newer({"x": 1}, Mark(1, 5)) == ["x"], "it has ended"
-    assert kept.find_newer({"x": 1}, Mark(3, 1)) == [], "it came after a restore, which set the session back"
-    restored = build_opening(2, Mark(1, 2), Mark(4, 0))
-    kept.open(OWNER, restored)
-    kept.add(restored, build_part(whole=True))
+    kept = open_kept(tmp_path, build_opening(9, LineagePosition(1, 5), LineagePosition(2, 0)), build_part(whole=True))
+    assert kept.find_newer({"x": 1}, LineagePosition(1, 5)) == ["x"], "it has ended"
+    assert kept.find_newer({"x": 1}, LineagePosition(3, 1)) == [], "it came after a restore, which set the session back"
+    restored = build_opening(2, LineagePosition(1, 2), LineagePosition(4, 0))
+    kept.open_session(OWNER, restored)
+    kept.apply_part(restored, build_part(whole=True))
     kept.close()
     state = KeptQueue(tmp_path, "q").state
-    assert [state.find_whole(mark) for mark in (Mark(1, 5), Mark(4, 0), Mark(4, 1))] == [9, 2, 0]
+    assert [
+        state.find_synced_session(position)
+        for position in (LineagePosition(1, 5), LineagePosition(4, 0), LineagePosition(4, 1))
+    ] == [9, 2, 0]
 
 
 @pytest.mark.parametrize(
     ("opening", "ahead"),
     [
-        (build_opening(6, Mark(1, 3), Mark(2, 0)), False),
-        (build_opening(6, Mark(1, 2), Mark(2, 9)), True),  # a snapshot that was taken during the last session
-        (build_opening(99, Mark(7, 9)), True),
+        (build_opening(6, LineagePosition(1, 3), LineagePosition(2, 0)), False),
+        (
+            build_opening(6, LineagePosition(1, 2), LineagePosition(2, 9)),
+            True,
+        ),  # a snapshot that was taken during the last session
+        (build_opening(99, LineagePosition(7, 9)), True),
         (build_opening(6), False),  # an earlier release
         (build_opening(5), True),
     ],
 )
 def test_a_keeper_recognises_a_restored_queue(tmp_path: Path, opening: pb.Opening, ahead: bool) -> None:
-    kept = open_kept(tmp_path, build_opening(5, Mark(1, 0)), build_part("x", mark=encode_mark(Mark(1, 3))))
+    kept = open_kept(
+        tmp_path,
+        build_opening(5, LineagePosition(1, 0)),
+        build_part("x", mark=encode_position(LineagePosition(1, 3))),
+    )
     assert kept.is_ahead_of(opening) is ahead
 
 
@@ -355,7 +372,7 @@ async def test_mail_that_another_relay_had_taken_over_can_come_back(
 
 
 async def test_a_repeated_request_is_not_confirmed_while_it_has_no_copy(store, keeper, monkeypatch) -> None:
-    new, keeper.defers = build_new(), True
+    new, keeper.requires_copy = build_new(), True
     monkeypatch.setattr(keeper, "is_left_out", new.entry.queue_id.__eq__)
     with pytest.raises(StoreUncopied):
         await store.put(new, accept_token=build_token("key", "body"))
@@ -373,9 +390,9 @@ def test_commits_are_merged_to_what_is_left_of_them() -> None:
     commits = [
         QueueChanges([first, second], [("a", 0, "1"), ("b", 0, "1")]),
         QueueChanges(deliveries=[("b", 0, "2")], histories=[("b", "2")], ended=["a"]),
-        QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], whole=True),
+        QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], ends_sync=True),
     ]
-    assert merge(commits) == QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], whole=True)
+    assert merge(commits) == QueueChanges([again], [("a", 0, "3")], [("a", "3")], ["b"], ends_sync=True)
 
 
 async def test_while_another_relay_may_have_taken_over_only_passing_mail_is_its_own(store, monkeypatch):
@@ -384,7 +401,7 @@ async def test_while_another_relay_may_have_taken_over_only_passing_mail_is_its_
     await store.put(stored)
     assert store.begin(passing) is not None
     for asks in (False, True):
-        monkeypatch.setattr(store.feed, "asks", asks)
+        monkeypatch.setattr(store.feed, "is_in_doubt", asks)
         assert (store.owns(stored.entry.queue_id), store.owns(passing.entry.queue_id)) == (not asks, True)
 
 
@@ -400,7 +417,7 @@ async def test_a_page_of_waiting_mail_ends_when_it_has_enough_data(
     monkeypatch.setattr("smtp_edge.features.copies.capture.PAGE_BYTES", 2 * news[0].entry.data.size_bytes)
     keeper.changes.clear()
     after = ""
-    while after := await store.copy_again(after, 100):
+    while after := await store.sync_page(after, 100):
         pass
     await store.close()
     keeper.kept.close()
@@ -410,7 +427,7 @@ async def test_a_page_of_waiting_mail_ends_when_it_has_enough_data(
 def test_a_new_session_deletes_the_pieces_of_a_message_that_was_never_completed(tmp_path: Path) -> None:
     pieces = [pb.Piece(queue_id=name, content=b"data") for name in "ab"]
     with closing(open_kept(tmp_path, build_opening(1), build_part("a", pieces=pieces))) as kept:
-        kept.open(OWNER, build_opening(2))
+        kept.open_session(OWNER, build_opening(2))
         assert kept._connection.execute("SELECT queue_id FROM piece").fetchall() == [("a",)]
 
 
@@ -424,13 +441,13 @@ def test_the_file_shrinks_after_its_copies_have_ended(tmp_path: Path, is_of_earl
     pieces = [pb.Piece(queue_id="a", number=number, content=bytes(2**20)) for number in range(12)]
     small = build_part("b", pieces=[pb.Piece(queue_id="b", content=b"data")])
     with closing(open_kept(tmp_path, opening, build_part("a", pieces=pieces), build_part(ended=["a"]), small)) as kept:
-        kept.add(opening, build_part("c", number=0))
+        kept.apply_part(opening, build_part("c", number=0))
         for now in range(0, 300, 10):
             kept.shrink(now)
         kept.end_session()  # shrinking must not have committed the incomplete transaction
         for now in range(300, 600, 10):
             kept.shrink(now)
-        assert [(item.queue_id, item.content) for item in kept.read()] == [("b", b"data")]
+        assert [(item.queue_id, item.content) for item in kept.read_batch()] == [("b", b"data")]
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 200_000
 
 
@@ -440,22 +457,22 @@ HEIR = NodeId("b" * 32)
 
 
 def witness(kept: KeptQueue, **news: Any) -> None:
-    kept.witness(HEIR, pb.Question(owner=OWNER, **news), "relay-a", "relay-b")
+    kept.record_as_witness(HEIR, pb.Question(owner=OWNER, **news), "relay-a", "relay-b")
 
 
 def test_a_witness_remembers_a_possible_heir_until_that_has_named_all_mail(tmp_path: Path) -> None:
     witness(KeptQueue(tmp_path, "q"))
     kept = KeptQueue(tmp_path, "q")
-    assert (kept.state.owner, kept.state.phase, kept.state.heirs) == (OWNER, KeeperState.TAKEN, (HEIR,))
-    assert (kept.state.heir_name, kept.has_taken(), kept.latest) == ("", False, 0)
+    assert (kept.state.owner, kept.state.phase, kept.state.possible_heirs) == (OWNER, KeeperState.EMPTY, (HEIR,))
+    assert (kept.state.heir_name, kept.has_takeover_records(), kept.written_session) == ("", False, 0)
     witness(kept, record={"a": 1, "b": 2, "c": 3})
-    assert (kept.state.heir_name, kept.has_taken(), kept.count_taken()) == ("relay-b", True, 0)
+    assert (kept.state.heir_name, kept.has_takeover_records(), kept.count_own_takeovers()) == ("relay-b", True, 0)
     assert kept.find_taken({"a": 2, "b": 2, "c": 2, "d": 0}) == ["b", "c"]
-    assert (kept.read_taken(), kept.read_taken(by_others=False)) == ({"a": 1, "b": 2, "c": 3}, {})
+    assert (kept.read_taken(), kept.read_taken(include_others=False)) == ({"a": 1, "b": 2, "c": 3}, {})
     witness(kept, complete=True)
     witness(kept, outdated=4)
     state = KeptQueue(tmp_path, "q").state
-    assert (state.heirs, state.outdated, state.heir_name) == ((), 4, "relay-b")
+    assert (state.possible_heirs, state.stale_through, state.heir_name) == ((), 4, "relay-b")
 
 
 @pytest.mark.parametrize(
@@ -475,24 +492,24 @@ def test_news_ends_the_session_if_the_owner_must_read_it_or_a_transaction_is_ope
     kept = open_kept(tmp_path, opening, build_part("x", number=0 if is_half_done else 1))
     witness(kept, **news)
     with nullcontext() if goes_on else pytest.raises(SessionOverError):
-        kept.add(opening, build_part(number=2))
+        kept.apply_part(opening, build_part(number=2))
     assert kept.count_copies() == (0 if is_half_done and not goes_on else 1)
 
 
 def test_facts_are_not_stored_in_the_middle_of_a_transaction(tmp_path: Path) -> None:
     opening = build_opening(1)
     kept = open_kept(tmp_path, opening, build_part("x", number=0))
-    kept.remember(restored=True)
+    kept.try_save_state(restored=True)
     assert not kept.state.restored
-    kept.add(opening, build_part())
-    kept.remember(restored=True)
+    kept.apply_part(opening, build_part())
+    kept.try_save_state(restored=True)
     assert KeptQueue(tmp_path, "q").state.restored
 
 
 def test_a_takeover_by_an_earlier_release_is_known_without_its_numbers(tmp_path: Path) -> None:
     kept = open_kept(tmp_path, build_opening(1), build_part("x"))
     kept._connection.execute("UPDATE message SET columns = ''")
-    assert (kept.has_taken(), kept.read_taken()) == (True, {"x": 1})
+    assert (kept.has_takeover_records(), kept.read_taken()) == (True, {"x": 1})
 
 
 def test_an_interrupted_takeover_goes_on_after_a_restart_and_leaves_no_mail_data(tmp_path: Path) -> None:
@@ -500,7 +517,7 @@ def test_an_interrupted_takeover_goes_on_after_a_restart_and_leaves_no_mail_data
     open_kept(tmp_path, build_opening(1), build_part("x", pieces=pieces)).begin_takeover(held=True)
     kept = KeptQueue(tmp_path, "q")
     assert (kept.state.phase, kept.state.held) == (KeeperState.TAKING, True)
-    kept.retire()
+    kept.drop_copies()
     assert kept._connection.execute("SELECT * FROM piece").fetchall() == []
 
 
@@ -509,27 +526,33 @@ def test_a_step_of_a_takeover_never_ends_within_a_message(tmp_path: Path, monkey
     monkeypatch.setattr("smtp_edge.features.copies.kept_queue.STEP_BYTES", step_bytes)
     pieces = [pb.Piece(queue_id=name, number=number, content=b"ab") for name in "xy" for number in range(4)]
     kept = open_kept(tmp_path, build_opening(1), build_part("x", "y", pieces=pieces))
-    assert [(item.queue_id, item.content) for item in kept.read()] == [("x", b"abababab")]
+    assert [(item.queue_id, item.content) for item in kept.read_batch()] == [("x", b"abababab")]
 
 
 def test_an_empty_queue_that_is_copied_whole_counts_as_a_session(tmp_path: Path) -> None:
     kept = open_kept(tmp_path, build_opening(3), build_part(whole=True))
-    assert kept.latest == 3
-    assert [kept.is_ahead_of(build_opening(session, Mark(7, 1))) for session in (2, 3, 4)] == [True, True, False]
-    assert kept.state.find_whole(Mark(7, 1)) == 3  # an owner of an earlier release names no history
-    kept.open(OWNER, build_opening(2))
-    assert KeptQueue(tmp_path, "q").state.session == 0
+    assert kept.written_session == 3
+    assert [kept.is_ahead_of(build_opening(session, LineagePosition(7, 1))) for session in (2, 3, 4)] == [
+        True,
+        True,
+        False,
+    ]
+    assert kept.state.find_synced_session(LineagePosition(7, 1)) == 3  # an owner of an earlier release names no history
+    kept.open_session(OWNER, build_opening(2))
+    assert KeptQueue(tmp_path, "q").state.synced_session == 0
 
 
 def test_a_keeper_of_an_earlier_release_is_told_of_the_latest_whole_copy(tmp_path: Path) -> None:
-    kept = open_kept(tmp_path, build_opening(3, Mark(7, 1)), build_part(whole=True))
-    assert [kept.state.find_whole(mark) for mark in (None, Mark(7, 1), Mark(7, 2))] == [3, 3, 0]
+    kept = open_kept(tmp_path, build_opening(3, LineagePosition(7, 1)), build_part(whole=True))
+    assert [
+        kept.state.find_synced_session(position) for position in (None, LineagePosition(7, 1), LineagePosition(7, 2))
+    ] == [3, 3, 0]
 
 
 def test_a_failed_change_leaves_no_transaction_open(tmp_path: Path) -> None:
     kept = open_kept(tmp_path, build_opening(1), build_part("x"))
     with pytest.raises(sqlite3.Error):
-        kept.finish_step({"x": object()}, ["x"])
+        kept.finish_batch({"x": object()}, ["x"])
     assert kept.count_copies() == 1
 
 
@@ -547,9 +570,13 @@ def test_a_damaged_file_counts_as_a_copy_until_it_is_set_aside(tmp_path: Path) -
     (tmp_path / "bad.copies").write_bytes(b"no database" * 100)
     with pytest.raises(sqlite3.Error) as caught:
         KeptQueue(tmp_path, "bad")
-    assert (is_damage(caught.value), is_damage(OSError()), count_kept(tmp_path)) == (True, False, 3)
+    assert (is_damage(caught.value), is_damage(OSError()), count_kept_messages(tmp_path)) == (True, False, 3)
     set_aside(tmp_path, "bad")
-    assert (find_kept(tmp_path), find_kept(tmp_path, ".damaged"), count_kept(tmp_path)) == (["q"], ["bad"], 2)
+    assert (list_kept_queues(tmp_path), list_kept_queues(tmp_path, ".damaged"), count_kept_messages(tmp_path)) == (
+        ["q"],
+        ["bad"],
+        2,
+    )
 
 
 def test_a_file_that_is_removed_leaves_nothing(tmp_path: Path) -> None:
@@ -562,9 +589,9 @@ def test_a_part_that_cannot_be_stored_ends_the_session_and_undoes_its_group(tmp_
     kept = open_kept(tmp_path, opening, build_part("x", number=0))
     kept._connection.execute("DROP TABLE piece")
     with pytest.raises(sqlite3.Error):
-        kept.add(opening, build_part(ended=["y"]))
+        kept.apply_part(opening, build_part(ended=["y"]))
     with pytest.raises(SessionOverError):
-        kept.add(opening, build_part())
+        kept.apply_part(opening, build_part())
     assert kept.count_copies() == 0
 
 

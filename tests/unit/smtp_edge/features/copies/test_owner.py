@@ -8,8 +8,8 @@ import pytest
 
 from gossip.linkstate import NodeId
 from smtp_edge.features.copies.capture import CopiedMessage, QueueChanges
-from smtp_edge.features.copies.owner import ENDS_MAX, FRESH_S, SLOWEST_BYTES_PER_S, Owner
-from smtp_edge.features.copies.states import Flaws, OwnerState
+from smtp_edge.features.copies.owner import ACK_GRACE_S, SLOWEST_BYTES_PER_S, UNACKED_ENDS_MAX, Owner
+from smtp_edge.features.copies.states import KeeperPenalty, OwnerState
 
 B, C, D = (NodeId(name) for name in "BCD")
 HOLD_S = 30
@@ -19,15 +19,15 @@ PASTS = {B: "old", C: "old", D: "old"}
 def build_waiting(others: str = "BC") -> Owner:
     """Return an owner that has started at the time 0, is in touch with the cluster, and waits for its keeper B."""
     owner = Owner([B], HOLD_S, 0, PASTS)
-    owner.judge(math.inf, 0, set(map(NodeId, others)))
+    owner.update_lease(math.inf, 0, set(map(NodeId, others)))
     return owner
 
 
 def build_sure() -> Owner:
     """Return an owner that has a session with its keeper B, which has taken nothing over."""
     owner = build_waiting()
-    owner.note_answer(B, 0)
-    owner.open(B)
+    owner.note_report(B, 0)
+    owner.open_session(B)
     return owner
 
 
@@ -41,57 +41,57 @@ def end(count: int) -> QueueChanges:
 def test_sending_pauses_while_the_keeper_does_not_learn_what_has_ended() -> None:
     owner = build_sure()
     owner.add(QueueChanges())
-    owner.add(end(ENDS_MAX - 1))
+    owner.add(end(UNACKED_ENDS_MAX - 1))
     assert owner.may_send(10)
     owner.add(end(1))
     assert not owner.may_send(0)
-    owner.confirm(B, 1, now=10)
-    assert [owner.may_send(10 + share * FRESH_S) for share in (0.9, 1, 2)] == [True, False, False]
-    owner.confirm(B, 2, now=20)
+    owner.note_ack(B, 1, now=10)
+    assert [owner.may_send(10 + share * ACK_GRACE_S) for share in (0.9, 1, 2)] == [True, False, False]
+    owner.note_ack(B, 2, now=20)
     assert owner.may_send(30)
 
 
 def test_nothing_is_sent_during_a_survey() -> None:
     owner = build_sure()
-    assert not owner.is_asking()
-    owner.surveying = True
+    assert not owner.is_recovering()
+    owner.is_polling = True
     owner.note_new("new")
-    assert owner.is_asking()
+    assert owner.is_recovering()
     assert not owner.may_send(1, "new")
 
 
 def test_nothing_is_sent_once_a_keeper_may_be_taking_over() -> None:
     owner = build_sure()
-    owner.judge(5, 1, {B, C})
+    owner.update_lease(5, 1, {B, C})
     assert [owner.may_send(now) for now in (4.9, 5, 6)] == [True, False, False]
 
 
 @pytest.mark.parametrize("was_surveying", [True, False])
 def test_an_owner_without_keepers_has_nobody_to_fear(was_surveying: bool) -> None:
     owner = Owner([], HOLD_S, 0)
-    owner.surveying = was_surveying
-    owner.judge(1, 5, {B, C})
-    assert (owner.is_cut_off(5), owner.is_recent(0), owner.surveying) == (False, True, was_surveying)
+    owner.is_polling = was_surveying
+    owner.update_lease(1, 5, {B, C})
+    assert (owner.is_lease_expired(5), owner.has_held_lease_since(0), owner.is_polling) == (False, True, was_surveying)
 
 
 @pytest.mark.parametrize(
-    ("before", "sure_until", "deadline"),
+    ("before", "lease_expiry", "deadline"),
     [(math.inf, 5, math.inf), (math.inf, 4, math.inf), (5, 20, 5 + HOLD_S), (4, 20, 5 + HOLD_S)],
     ids=["just cut off", "cut off", "just lapsed", "lapsed"],
 )
 def test_after_a_loss_of_contact_all_answers_are_needed_again(
-    before: float, sure_until: float, deadline: float
+    before: float, lease_expiry: float, deadline: float
 ) -> None:
     owner = build_sure()
-    owner.judge(before, 1, {B, C})
-    owner.note_survey(C, [], 1, "old")
-    owner.judge(sure_until, 5, {B, C})
-    owner.note_survey(C, [], 4.9, "old")
-    owner.note_answer(B, 4.9)
-    assert (owner.surveying, owner.unasked, owner.list_silent()) == (True, {B: deadline}, [B, C])
-    owner.note_survey(C, [], 5, "old")
-    owner.note_answer(B, 5)
-    assert (owner.unasked, owner.list_silent()) == ({}, [B])
+    owner.update_lease(before, 1, {B, C})
+    owner.note_poll_reply(C, [], 1, "old")
+    owner.update_lease(lease_expiry, 5, {B, C})
+    owner.note_poll_reply(C, [], 4.9, "old")
+    owner.note_report(B, 4.9)
+    assert (owner.is_polling, owner.awaited_reports, owner.list_silent()) == (True, {B: deadline}, [B, C])
+    owner.note_poll_reply(C, [], 5, "old")
+    owner.note_report(B, 5)
+    assert (owner.awaited_reports, owner.list_silent()) == ({}, [B])
 
 
 def test_only_new_mail_is_sent_while_the_keeper_is_awaited() -> None:
@@ -100,15 +100,15 @@ def test_only_new_mail_is_sent_while_the_keeper_is_awaited() -> None:
     owner.note_new("c")
     assert [owner.may_send(1, name) for name in ("a", "b", "")] == [False, True, False]
     assert owner.find_first_new() == "b"
-    owner.note_answer(B, 1)
-    owner.judge(math.inf, 2, {B, C})
+    owner.note_report(B, 1)
+    owner.update_lease(math.inf, 2, {B, C})
     assert (owner.may_send(2, "a"), owner.find_first_new()) == (True, "")
 
 
-@pytest.mark.parametrize("sure_until", [4, 5])
-def test_mail_that_arrives_while_a_takeover_is_possible_is_not_new(sure_until: float) -> None:
+@pytest.mark.parametrize("lease_expiry", [4, 5])
+def test_mail_that_arrives_while_a_takeover_is_possible_is_not_new(lease_expiry: float) -> None:
     owner = build_waiting()
-    owner.judge(sure_until, 5, {B, C})
+    owner.update_lease(lease_expiry, 5, {B, C})
     owner.note_new("a")
     assert owner.find_first_new() == ""
 
@@ -122,55 +122,55 @@ def test_the_wait_for_a_keeper_ends_with_its_deadline_and_a_witness(
 ) -> None:
     owner = build_waiting()
     if heirs is not None:
-        owner.note_survey(C, heirs, 1, "old")
-    owner.judge(math.inf, now, {B, C})
-    assert owner.is_suspected(B) is is_awaited
+        owner.note_poll_reply(C, heirs, 1, "old")
+    owner.update_lease(math.inf, now, {B, C})
+    assert owner.owes_report(B) is is_awaited
 
 
 def test_an_owner_that_prefers_duplicates_waits_only_for_mail_that_was_named() -> None:
     owner = build_waiting()
-    owner.note_survey(B, [B, C], 1, "old")
-    owner.note_taken(B)
-    owner.judge(math.inf, HOLD_S, None)
+    owner.note_poll_reply(B, [B, C], 1, "old")
+    owner.begin_dropping(B)
+    owner.update_lease(math.inf, HOLD_S, None)
     assert not owner.may_send(HOLD_S)
-    owner.note_given_up(B)
-    owner.judge(math.inf, HOLD_S, None)
-    assert (owner.may_send(HOLD_S), owner.answers[B]) == (True, {C})
+    owner.end_dropping(B)
+    owner.update_lease(math.inf, HOLD_S, None)
+    assert (owner.may_send(HOLD_S), owner.named_heirs[B]) == (True, {C})
 
 
 def test_without_any_answer_an_owner_that_prefers_duplicates_sends_after_the_deadline() -> None:
     owner = build_waiting()
-    owner.judge(math.inf, HOLD_S, None)
+    owner.update_lease(math.inf, HOLD_S, None)
     assert owner.may_send(HOLD_S)
 
 
 def test_a_keeper_that_returns_gets_the_whole_time_and_is_not_avoided() -> None:
     owner = build_waiting()
     owner.avoid(B, 9)
-    owner.note_return(B, 10)
-    owner.note_return(C, 10)
-    assert owner.unasked == {B: 10 + HOLD_S}
-    assert owner.choose([C, B], lambda _: Flaws(), 10) == B
+    owner.note_reachable(B, 10)
+    owner.note_reachable(C, 10)
+    assert owner.awaited_reports == {B: 10 + HOLD_S}
+    assert owner.choose([C, B], lambda _: KeeperPenalty(), 10) == B
 
 
 def test_a_suspect_stays_one_until_it_answers() -> None:
     owner = build_sure()
-    owner.suspect(C)
-    owner.suspect(B)
+    owner.require_report(C)
+    owner.require_report(B)
     assert owner.keepers == [B, C]
     for now in (1, 1 + HOLD_S):
-        owner.judge(math.inf, now, None)
-    assert (owner.may_send(now), owner.is_suspected(C), owner.is_suspected(D)) == (True, True, False)
-    owner.note_answer(C, now)
-    assert not owner.is_suspected(C)
+        owner.update_lease(math.inf, now, None)
+    assert (owner.may_send(now), owner.owes_report(C), owner.owes_report(D)) == (True, True, False)
+    owner.note_report(C, now)
+    assert not owner.owes_report(C)
 
 
 def test_the_present_keeper_is_not_forgotten() -> None:
     owner = build_sure()
-    owner.name_keeper(C)
-    owner.name_keeper(C)
+    owner.add_keeper(C)
+    owner.add_keeper(C)
     assert owner.keepers == [C, B]
-    owner.forget({B, C})
+    owner.remove_keepers({B, C})
     assert owner.keepers == [B]
 
 
@@ -180,17 +180,17 @@ def test_the_present_keeper_is_not_forgotten() -> None:
 @pytest.mark.parametrize(("past", "blank"), [("old", set()), ("", set()), ("new", {B}), ("other", {B})])
 def test_a_keeper_is_blank_if_it_names_another_past(past: str, blank: set[NodeId]) -> None:
     owner = build_waiting()
-    owner.note_survey(B, [], 1, past)
-    owner.note_survey(C, [], 1, past)
-    assert (owner.blank, owner.surveying) == (blank, bool(blank))
+    owner.note_poll_reply(B, [], 1, past)
+    owner.note_poll_reply(C, [], 1, past)
+    assert (owner.lost_log, owner.is_polling) == (blank, bool(blank))
 
 
 def test_a_keeper_that_is_blank_again_begins_no_second_survey() -> None:
     owner = build_waiting()
-    owner.note_blank(B, 1)
-    owner.surveying = False
-    owner.note_blank(B, 2)
-    assert (owner.surveying, owner.blank_at) == (False, 1)
+    owner.note_lost_log(B, 1)
+    owner.is_polling = False
+    owner.note_lost_log(B, 2)
+    assert (owner.is_polling, owner.lost_log_at) == (False, 1)
 
 
 @pytest.mark.parametrize(
@@ -205,40 +205,40 @@ def test_a_keeper_that_is_blank_again_begins_no_second_survey() -> None:
 )
 def test_the_witnesses_decide_about_a_blank_keeper(answers, lost_heirs, old_may_go, new_may_go) -> None:
     owner = build_waiting("BCD")
-    owner.note_survey(B, [], 1, "new")
-    owner.note_answer(B, 1)
-    owner.surveying = False
-    assert owner.is_asking()
+    owner.note_poll_reply(B, [], 1, "new")
+    owner.note_report(B, 1)
+    owner.is_polling = False
+    assert owner.is_recovering()
     owner.note_new("new")
     for node, (heirs, past) in answers.items():
-        owner.note_survey(node, heirs, 1, past)
-    assert owner.find_lost_heirs() == lost_heirs
+        owner.note_poll_reply(node, heirs, 1, past)
+    assert owner.find_unresolvable() == lost_heirs
     assert (owner.may_send(2, "old"), owner.may_send(2, "new")) == (old_may_go, new_may_go)
-    owner.judge(math.inf, 2, {B, C, D})
-    assert owner.is_asking() is not old_may_go
+    owner.update_lease(math.inf, 2, {B, C, D})
+    assert owner.is_recovering() is not old_may_go
 
 
 @pytest.mark.parametrize(("heir", "keeper"), [(B, C), (C, B)])
 def test_copies_at_another_keeper_are_no_reason_to_hold_mail(heir: NodeId, keeper: NodeId) -> None:
     owner = Owner([heir], HOLD_S, 0, PASTS)
     owner.note_new("a")
-    owner.open(keeper)
-    assert (owner.is_spared(heir, "a"), owner.is_spared(keeper, "a")) == (True, False)
+    owner.open_session(keeper)
+    assert (owner.needs_no_hold(heir, "a"), owner.needs_no_hold(keeper, "a")) == (True, False)
 
 
 def test_new_mail_is_spared_although_the_keeper_has_a_copy() -> None:
     owner = build_waiting()
-    owner.open(B)
+    owner.open_session(B)
     owner.note_new("a")
-    assert (owner.is_spared(B, "a"), owner.is_spared(B, "older")) == (True, False)
+    assert (owner.needs_no_hold(B, "a"), owner.needs_no_hold(B, "older")) == (True, False)
 
 
 def test_a_keeper_that_is_blank_without_a_new_past_may_have_lost_any_copy() -> None:
     owner = Owner([B], HOLD_S, 0, PASTS)
-    owner.note_survey(B, [], 1, "old")
+    owner.note_poll_reply(B, [], 1, "old")
     owner.note_new("a")
-    owner.open(B)
-    assert not owner.is_spared(B, "a")
+    owner.open_session(B)
+    assert not owner.needs_no_hold(B, "a")
 
 
 # -- the session -------------------------------------------------------------------------------------------------------
@@ -246,28 +246,28 @@ def test_a_keeper_that_is_blank_without_a_new_past_may_have_lost_any_copy() -> N
 
 def test_former_keepers_are_released_once_the_present_one_has_all_mail_and_they_have_answered() -> None:
     owner = Owner([B, C, D], HOLD_S, 0)
-    owner.note_whole()
-    owner.open(B)
+    owner.note_in_sync()
+    owner.open_session(B)
     for node in (B, C):
-        owner.note_answer(node, 0)
-    owner.judge(math.inf, 0, {B, C, D})
-    assert (owner.whole, owner.keepers) == (False, [B, C, D])
-    owner.note_whole()
-    assert (owner.whole, owner.keepers) == (True, [B, D])
+        owner.note_report(node, 0)
+    owner.update_lease(math.inf, 0, {B, C, D})
+    assert (owner.is_in_sync, owner.keepers) == (False, [B, C, D])
+    owner.note_in_sync()
+    assert (owner.is_in_sync, owner.keepers) == (True, [B, D])
 
 
 def test_a_client_is_answered_when_the_keeper_has_confirmed_its_commit() -> None:
     owner = build_sure()
     kept: list[tuple[str, bool]] = []
-    owner.when_kept(lambda result: kept.append(("idle", result)))
+    owner.when_acked(lambda result: kept.append(("idle", result)))
     for name in "abc":
         owner.add(end(1))
-        owner.when_kept(lambda result, name=name: kept.append((name, result)))
-    assert [group.number for group in owner.groups] == [1, 2, 3]
-    owner.confirm(B, 2, now=1)
-    assert (kept, len(owner.groups)) == ([("idle", True), ("a", True), ("b", True)], 1)
-    owner.confirm(B, 3, now=1)
-    assert (kept[3:], len(owner.groups)) == ([("c", True)], 0)
+        owner.when_acked(lambda result, name=name: kept.append((name, result)))
+    assert [group.number for group in owner.unacked] == [1, 2, 3]
+    owner.note_ack(B, 2, now=1)
+    assert (kept, len(owner.unacked)) == ([("idle", True), ("a", True), ("b", True)], 1)
+    owner.note_ack(B, 3, now=1)
+    assert (kept[3:], len(owner.unacked)) == ([("c", True)], 0)
 
 
 def test_a_client_also_waits_for_the_last_piece_of_its_message() -> None:
@@ -278,37 +278,37 @@ def test_a_client_also_waits_for_the_last_piece_of_its_message() -> None:
         assert kept == []
         owner.add(changes)
         if number == 1:
-            owner.when_kept(kept.append, "a")
+            owner.when_acked(kept.append, "a")
         owner.plan_batch(changes)
-        owner.confirm(B, number, now=1)
+        owner.note_ack(B, number, now=1)
         changes = QueueChanges()
     assert kept == [True]
 
 
 def test_a_confirmation_shows_that_the_keeper_had_not_taken_over_when_the_change_was_sent() -> None:
     owner = build_waiting()
-    owner.open(B)
+    owner.open_session(B)
     for number, sent_at in enumerate((-1, 0), 1):
-        assert owner.is_suspected(B)
+        assert owner.owes_report(B)
         owner.add(QueueChanges()).sent_at = sent_at
-        owner.confirm(B, number, now=1)
-    assert not owner.is_suspected(B)
+        owner.note_ack(B, number, now=1)
+    assert not owner.owes_report(B)
 
 
 def test_a_keeper_is_silent_after_five_seconds_and_the_time_for_the_batch() -> None:
     owner = build_sure()
-    assert not owner.is_silent(100)
+    assert not owner.is_ack_overdue(100)
     for sent_at in (10, 12):
         owner.add(end(1)).sent_at = sent_at
-    assert [owner.is_silent(now) for now in (14, 15, 15.000001)] == [False, False, True]
+    assert [owner.is_ack_overdue(now) for now in (14, 15, 15.000001)] == [False, False, True]
     owner.note_sent(SLOWEST_BYTES_PER_S)
     owner.note_sent(SLOWEST_BYTES_PER_S)
-    assert [owner.is_silent(now) for now in (17, 17.1)] == [False, True]
-    assert owner.is_silent(12, for_s=1)
-    owner.confirm(B, 1, now=16)
-    assert [owner.is_silent(now) for now in (17, 17.000001)] == [False, True]
-    owner.lose(20)
-    assert not owner.is_silent(100)
+    assert [owner.is_ack_overdue(now) for now in (17, 17.1)] == [False, True]
+    assert owner.is_ack_overdue(12, for_s=1)
+    owner.note_ack(B, 1, now=16)
+    assert [owner.is_ack_overdue(now) for now in (17, 17.000001)] == [False, True]
+    owner.end_session(20)
+    assert not owner.is_ack_overdue(100)
 
 
 @pytest.mark.parametrize(
@@ -317,31 +317,31 @@ def test_a_keeper_is_silent_after_five_seconds_and_the_time_for_the_batch() -> N
 )
 def test_clients_wait_for_a_new_keeper_only_so_long(sent_at: float | None, is_opening: bool, ends_at: float) -> None:
     owner = build_sure()
-    owner.lose(100)
+    owner.end_session(100)
     if sent_at is None:  # without a change that waits, the time of the loss counts
-        owner.check_patience(100, is_opening=is_opening)
+        owner.degrade_if_overdue(100, is_opening=is_opening)
     else:
         owner.add(end(1)).sent_at = sent_at
         owner.add(end(1))
-    owner.check_patience(ends_at - 0.1, is_opening=is_opening)
-    assert not owner.alone
-    owner.check_patience(ends_at, is_opening=is_opening)
-    assert owner.alone
+    owner.degrade_if_overdue(ends_at - 0.1, is_opening=is_opening)
+    assert not owner.is_degraded
+    owner.degrade_if_overdue(ends_at, is_opening=is_opening)
+    assert owner.is_degraded
 
 
 def test_without_a_keeper_clients_learn_that_there_is_no_copy_until_one_is_found() -> None:
     owner = build_sure()
     kept: list[bool] = []
-    owner.add(end(ENDS_MAX))
-    owner.when_kept(kept.append)
-    owner.go_alone()
+    owner.add(end(UNACKED_ENDS_MAX))
+    owner.when_acked(kept.append)
+    owner.degrade()
     owner.note_keeper_found(1)
-    assert (owner.state, kept) == (OwnerState.COPYING, [])
-    owner.lose(1)
-    owner.go_alone()
-    owner.when_kept(kept.append)
-    assert (kept, owner.add(end(1)), len(owner.groups)) == ([False, False], None, 0)
+    assert (owner.state, kept) == (OwnerState.SYNCING, [])
+    owner.end_session(1)
+    owner.degrade()
+    owner.when_acked(kept.append)
+    assert (kept, owner.add(end(1)), len(owner.unacked)) == ([False, False], None, 0)
     owner.note_keeper_found(50)
-    owner.check_patience(54, is_opening=False)
-    owner.add(end(ENDS_MAX - 1))
+    owner.degrade_if_overdue(54, is_opening=False)
+    owner.add(end(UNACKED_ENDS_MAX - 1))
     assert (owner.state, owner.may_send(54)) == (OwnerState.SEEKING, True)

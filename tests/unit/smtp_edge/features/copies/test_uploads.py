@@ -39,7 +39,7 @@ def list_batches(uploads: Uploads, changes: QueueChanges, awaited: str = "") -> 
     batches = []
     while changes or uploads.queue_ids:
         batches.append("".join(message.queue_id for message in uploads.plan_batch(changes, awaited).messages))
-        uploads.confirm()
+        uploads.note_ack()
         changes = QueueChanges()
     return batches
 
@@ -63,10 +63,10 @@ def test_a_client_waits_for_the_confirmation_of_the_last_piece(is_kept: bool) ->
     results: list[bool] = []
     uploads.plan_batch(store(a=11), ())
     uploads.when_done("a", results.append)
-    uploads.confirm()
+    uploads.note_ack()
     uploads.plan_batch(QueueChanges(), ())
     assert results == []
-    (uploads.confirm if is_kept else uploads.abandon)()
+    (uploads.note_ack if is_kept else uploads.abandon)()
     assert (results, len(uploads.queue_ids)) == ([is_kept], 0)
 
 
@@ -145,24 +145,24 @@ async def test_a_keeper_never_has_a_partial_copy_and_in_the_end_has_all(tmp_path
         parts = [part async for part in build_parts(1, batch, tmp_path)]
         assert sum(len(piece.content) for part in parts for piece in part.pieces) <= 2 * PIECE_BYTES
         for part in parts:
-            kept.add(opening, part)
-        uploads.confirm()
-        assert all(item.content == queue.contents[item.queue_id] for item in kept.read())
+            kept.apply_part(opening, part)
+        uploads.note_ack()
+        assert all(item.content == queue.contents[item.queue_id] for item in kept.read_batch())
 
     with closing(KeptQueue(tmp_path, "q")) as kept:
         kept._connection.execute("PRAGMA synchronous = OFF")
         for session in range(1, 5):
             opening = pb.Opening(queue="q", session=session)
-            kept.open(NodeId("owner"), opening)
+            kept.open_session(NodeId("owner"), opening)
             unseen = queue.commit()  # the keeper misses an end while there is no session
             await send(merge([uploads.restart(), *([unseen] if uploads.queue_ids else []), queue.copy_all()]))
             copying = set(uploads.queue_ids)
             while copying := copying & uploads.queue_ids:
                 await send(queue.commit() if rng.random() < 0.5 else QueueChanges())
-            await send(merge([queue.commit(), QueueChanges(whole=True)]))
+            await send(merge([queue.commit(), QueueChanges(ends_sync=True)]))
             for _ in range(rng.randrange(6)):
                 await send(queue.commit())
         while uploads.queue_ids:
             await send(QueueChanges())
-        copies = {item.queue_id: (item.message["delivery"], item.message["note"]) for item in kept.read()}
+        copies = {item.queue_id: (item.message["delivery"], item.message["note"]) for item in kept.read_batch()}
     assert copies == {name: ([version], [version]) for name, version in queue.waiting.items()}

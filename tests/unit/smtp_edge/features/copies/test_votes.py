@@ -10,26 +10,28 @@ from msgspec.structs import replace
 
 from gossip.status import MembershipView
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.features.copies.states import AWAY_S, compute_sure_until
-from smtp_edge.features.copies.votes import Electorate, list_removed
+from smtp_edge.features.copies.states import AWAY_S, compute_lease_expiry
+from smtp_edge.features.copies.votes import Electorate, list_scaled_down
 from smtp_edge.simulation import HostReply, Mesh
 
 
-def view(node, here, away, **facts) -> MembershipView:
+def view(node, here, sees_dead, **facts) -> MembershipView:
     """Return what a worker sees. The first letter of a name is its machine."""
     others = [other for other in here if other != node]
-    machines = {other: other[0] for other in (*here, *away)}
-    heard_at, away_s = dict.fromkeys(others, 0.0), dict.fromkeys(away, AWAY_S)
+    machines = {other: other[0] for other in (*here, *sees_dead)}
+    heard_at, away_s = dict.fromkeys(others, 0.0), dict.fromkeys(sees_dead, AWAY_S)
     return MembershipView(len(machines), heard_at, away_s, machines=machines, own_machine=node[0], **facts)
 
 
-def sends(node, here, away, *, alone=False, **facts) -> bool:
-    return compute_sure_until(view(node, here, away, **facts), alone=alone) > 0
+def sends(node, here, sees_dead, *, alone=False, **facts) -> bool:
+    return compute_lease_expiry(view(node, here, sees_dead, **facts), alone=alone) > 0
 
 
-def takes_over(keeper, here, away, **facts) -> bool:
-    standing = view(keeper, here, away, **facts)
-    return Electorate.of(standing).has_majority(away[0], dict.fromkeys(standing.heard_at, True), standing, set())
+def takes_over(keeper, here, sees_dead, **facts) -> bool:
+    membership = view(keeper, here, sees_dead, **facts)
+    return Electorate.of(membership).has_majority(
+        sees_dead[0], dict.fromkeys(membership.heard_at, True), membership, set()
+    )
 
 
 def list_splits():
@@ -63,12 +65,12 @@ def test_a_machine_does_not_vote_against_its_own_worker() -> None:
 
 
 def test_a_machine_does_not_vote_against_an_owner_that_one_of_its_workers_reaches() -> None:
-    standing = view("b0", ["b0", "c0", "c1"], ["a0"])
-    assert not Electorate.of(standing).has_majority("a0", {"c0": True, "c1": False}, standing, set())
+    membership = view("b0", ["b0", "c0", "c1"], ["a0"])
+    assert not Electorate.of(membership).has_majority("a0", {"c0": True, "c1": False}, membership, set())
 
 
 def test_with_alone_the_last_machine_sends_and_its_workers_do_not_hide_that_it_is_cut_off() -> None:
-    assert compute_sure_until(view("a0", ["a0", "a1"], ["b0", "c0"]), alone=True) == math.inf
+    assert compute_lease_expiry(view("a0", ["a0", "a1"], ["b0", "c0"]), alone=True) == math.inf
 
 
 @pytest.mark.parametrize(
@@ -76,15 +78,15 @@ def test_with_alone_the_last_machine_sends_and_its_workers_do_not_hide_that_it_i
     [("a1", "", False), ("b1", "", False), ("c0", "c1", False), ("c0 c1", "a1 b1", True), ("c0 c1", "d0", False)],
 )
 def test_only_whole_third_machines_rule_out_a_takeover(denying: str, silent: str, is_ruled_out: bool) -> None:
-    standing = view("a0", denying.split(), ["b0", *silent.split()])
-    others = {*standing.heard_at, *standing.away_s}
-    assert Electorate.of(standing).rules_out("b0", set(denying.split()), others) is is_ruled_out
+    membership = view("a0", denying.split(), ["b0", *silent.split()])
+    others = {*membership.heard_at, *membership.away_s}
+    assert Electorate.of(membership).rules_out("b0", set(denying.split()), others) is is_ruled_out
 
 
 def test_a_drained_worker_is_removed_only_if_its_machine_runs() -> None:
     stopped = frozenset({"a1", "b1", "c0", "c1"})
-    standing = view("a0", ["b0"], [*stopped, "b2"], stopped=stopped | {"b2"}, drained=stopped)
-    assert list_removed(standing) == {"a1", "b1"}
+    membership = view("a0", ["b0"], [*stopped, "b2"], stopped=stopped | {"b2"}, drained=stopped)
+    assert list_scaled_down(membership) == {"a1", "b1"}
 
 
 def build(mesh: Mesh, **workers: int) -> None:
@@ -148,7 +150,7 @@ def test_a_node_whose_only_keeper_is_stopped_stays_ready_if_it_can_pass_mail_on(
         seen = []
 
         async def ask(node) -> None:
-            seen.append((node.copies.feed.refuses(), not node.describe_refusal()))
+            seen.append((node.copies.feed.must_refuse_mail(), not node.describe_refusal()))
 
         mesh.run(20).relays["a"].order(ask)
         mesh.run(0.1)

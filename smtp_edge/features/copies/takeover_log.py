@@ -19,9 +19,9 @@ import msgspec
 from gossip.durable_file import create_folder, remove_file, replace_file
 from gossip.linkstate import NodeId
 
-OWN_FILE = "past"
+OWN_ID_FILE = "past"
 """The file beside the copies that has the id of this node's past."""
-OTHERS_FILE = "witnesses"
+PEER_IDS_FILE = "witnesses"
 """The file beside the queue that has the ids of the other nodes' pasts."""
 
 
@@ -29,13 +29,13 @@ class TakeoverLogId:
     """The id of the past that this node has recorded in `folder`."""
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / OWN_FILE
+        self._path = folder / OWN_ID_FILE
         self.id = ""
-        """Empty until `begin` is called, unless an earlier process has stored one."""
+        """Empty until `rotate` is called, unless an earlier process has stored one."""
         with contextlib.suppress(OSError):
             self.id = self._path.read_text("ascii", "replace")
 
-    def begin(self) -> None:
+    def rotate(self) -> None:
         """Give the past a new id. If that cannot be stored, it lasts as long as this process."""
         self.id = uuid.uuid4().hex
         with contextlib.suppress(OSError):
@@ -44,16 +44,16 @@ class TakeoverLogId:
             replace_file(self._path, self.id.encode(), mode=0o600)
 
 
-def load_pasts(directory: Path) -> dict[NodeId, str] | None:
+def load_log_ids(directory: Path) -> dict[NodeId, str] | None:
     """Return the ids that an owner has noted, or None if it has never noted any, as under a release before 0.4.0."""
     try:
-        return msgspec.json.decode((directory / OTHERS_FILE).read_bytes(), type=dict[NodeId, str])
+        return msgspec.json.decode((directory / PEER_IDS_FILE).read_bytes(), type=dict[NodeId, str])
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError):
         return {}
 
 
-def save_pasts(directory: Path, pasts: Mapping[NodeId, str]) -> None:
+def save_log_ids(directory: Path, log_ids: Mapping[NodeId, str]) -> None:
     """Store the ids of the other nodes' pasts. Raises OSError."""
-    replace_file(directory / OTHERS_FILE, json.dumps(pasts, sort_keys=True).encode(), mode=0o600)
+    replace_file(directory / PEER_IDS_FILE, json.dumps(log_ids, sort_keys=True).encode(), mode=0o600)
