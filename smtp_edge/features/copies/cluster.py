@@ -19,7 +19,7 @@ from smtpmesh.copies.v1 import copies_pb2 as pb
 from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 
 CALL_TIMEOUT_S = 2.0
-"""How long to wait for a connection to another node, or for its answer to a single call."""
+"""How long to wait for a connection, or for a single answer. One silent node delays a poll or a vote this long."""
 
 
 class RefusedError(ConnectionError):
@@ -27,18 +27,18 @@ class RefusedError(ConnectionError):
 
 
 class Stream:
-    """The sending end of a session in which a node copies its mail to another. `Keeper.keep` is the receiving end."""
+    """The owner's end of a session. `Keeper.receive_copies` is the other end."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
 
     async def write(self, part: pb.Part) -> None:
-        """Send one gRPC message of the session to the node that keeps the copies. Raises OSError."""
+        """Send one gRPC message of the session to the keeper. Raises OSError."""
         with _translate_errors():
             await self._call.write(part)
 
     async def read(self) -> pb.Receipt:
-        """Wait for the next confirmation from the node that keeps the copies.
+        """Wait for the next ack from the keeper.
 
         Raises OSError, also when that node has ended the session.
         """
@@ -89,7 +89,11 @@ class Cluster:
         self.local_workers = sorted({node_id, *local_workers})
 
     def membership(self) -> MembershipView:
-        """Return which other nodes are reachable and which are away, according to gossip."""
+        """Return which other members are reachable and which are away, according to gossip.
+
+        The keys of its `heard_at` are the reachable members, and each value is the latest time at which that member is
+        known to have heard from this node. `age_s` is this node's uptime.
+        """
         return self._gossip.standing()
 
     def name_of(self, node: NodeId) -> str:

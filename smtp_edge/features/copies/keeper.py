@@ -1,14 +1,28 @@
-"""Stores second copies of other nodes' queued mail, and delivers that mail if its node dies or loses its disk.
+"""The I/O of a keeper and a witness: stores other nodes' copies, votes, and takes over. The rules are in states.py.
 
-Every node runs such a *keeper*, whatever its own `queue.copies` setting. The copies of each other node's queue have
-their own file (kept_queue.py) and thread. `health` reports copies that should be taken over but cannot be. The same
-files hold what this node knows as a witness of takeovers by others. This module does the I/O; the rules are in
-states.py.
+Every node runs a `Keeper`, whatever its own `queue.copies` setting. Each other queue has its own file (kept_queue.py)
+and thread. The file also holds what this node has recorded about that queue as a witness.
+
+A periodic check decides about the copies of each queue, by the `Presence` of their owner:
+
+    owner      the keeper asks      and then
+    REACHABLE  the owner            keeps or drops the copies; if the owner has lost the queue, goes on as for DEAD
+    MISSING    nobody               waits
+    DEAD       all other members    follows `decide_takeover`; `health` reports a takeover that has to wait
+
+After a takeover, the heir has the witnesses record it, in case the heir is gone when the owner returns. Its
+`WitnessBacklog` becomes NONE from any state when the owner has applied the heir's own report:
+
+    state      means                                   leaves by
+    NONE       the witnesses need to learn nothing     a takeover begins: LAST_PAGE; a restart finds records: IDS
+    IDS        some messages are not recorded          a witness records them: LAST_PAGE, or NONE with the last page
+    LAST_PAGE  only the end of the list is unrecorded  a batch is taken over: IDS; a witness records the end: NONE
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
 import re
 import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -41,14 +55,24 @@ from smtp_edge.features.copies.kept_queue import (
     set_aside,
 )
 from smtp_edge.features.copies.parts import decode_position, encode_position
+from smtp_edge.features.copies.questions import (
+    WitnessDuty,
+    build_status_request,
+    build_takeover_ids,
+    build_takeover_total,
+    build_vote_request,
+    find_witness_duty,
+)
 from smtp_edge.features.copies.states import (
     AWAY_S,
     KeeperState,
+    Presence,
     TakeoverFacts,
     TakeoverVerdict,
     Vote,
     compute_lease_expiry,
     decide_takeover,
+    find_presence,
     is_away,
     is_dead,
 )
@@ -59,27 +83,39 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 CHECK_S = 0.5
-"""The time between two checks whether the nodes whose mail is copied here are still alive."""
+"""The time between two checks of the owners. A takeover begins up to this much later than `AWAY_S` allows."""
+PAUSE_FACTOR = 1.2
+"""After each round of questions about a queue, the pause is multiplied by this, and `PAUSE_STEP_S` is added.
+
+The first rounds so follow each other at every check, while the other nodes come to see the owner as dead.
+"""
+PAUSE_STEP_S = CHECK_S / 10
+"""Lets the pause grow from 0."""
 PAUSE_MAX_S = 10.0
-"""The longest pause between two rounds of asking other nodes what to do with the copies of a queue."""
+"""The longest pause between two rounds. A takeover that had to wait resumes within this time."""
+RETURN_CHECK_S = CHECK_S / 5
+"""How often a handshake from an owner that is still listed as dead checks whether gossip has seen it return."""
 IDLE_PROBE_S = 30.0
-"""When a node has sent no changes for this long, it is asked whether it still has the queue that was copied.
-
-Its disk may have been replaced.
-"""
+"""An owner that has sent no changes for this long is asked whether it still has the queue: its disk may be new."""
+DRAIN_FINDING_S = 30.0
+"""How long `health` shows why a drain waits, after the drain's progress was last asked for."""
 READOPTION_TIMEOUT_S = 1.0
-"""How long a returning node may take to say which mail it has taken back, while it waits for its session."""
+"""How long a returning owner may take to say which mail it has taken back. Its session and its clients wait."""
 IDS_MAX = 50_000
-"""The most queue ids in one gRPC message that tells a node which of its mail was taken over."""
+"""The most queue ids in one page of a takeover report, which has to fit into a gRPC message of 4 MiB."""
 WITNESS_IDS_MAX = 10_000
-"""The most queue ids that a witness of a takeover is sent in one call, and that are checked for that in a second."""
+"""The most queue ids that a witness is sent in one call. It has to store them within `CALL_TIMEOUT_S`."""
+LOOKUPS_PER_S = 10_000
+"""How many messages a second are looked up in the queue, to see whether the witnesses may record them yet."""
+SHORT_TAKEOVER_S = 0.5
+"""For this long, a takeover does not stop to inform the witnesses, so that they do not delay a small one."""
 EMPTY_FILES_MAX = 64
-"""The most files that are kept after their copies were taken over or dropped, to answer other nodes.
+"""The most files that are kept without copies, to answer other nodes. Each has a thread and a connection.
 
-While there are more, each periodic check deletes one.
+While there are more, each check deletes one. If that file has records, this node changes its log id.
 """
 
-_QUEUE = re.compile(r"[0-9a-f]{32}")
+_QUEUE_UUID = re.compile(r"[0-9a-f]{32}")
 _DISK_ERRORS = (sqlite3.Error, OSError, StoreError)
 _DRAIN_AWAITS_COPIES = "a drain waits until {0} has moved its copies to another node, or they are taken over"
 _DRAIN_AWAITS_WITNESS = "a drain waits until another node has recorded what was taken over from {0}; check their disks"
@@ -92,6 +128,14 @@ _WAITS_FOR = {
 }
 
 
+class WitnessBacklog(enum.Enum):
+    """What the witnesses have yet to record of a takeover by this node. The module's docstring has the table."""
+
+    NONE = enum.auto()
+    IDS = enum.auto()
+    LAST_PAGE = enum.auto()
+
+
 class LocalNode(Protocol):
     """The local node as a `Keeper` of copies uses it: mainly its queue, which receives the mail of dead nodes.
 
@@ -102,7 +146,7 @@ class LocalNode(Protocol):
         """Return True if this node may take over mail without a majority agreeing that its owner is dead."""
 
     def answer_as_owner(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell the node `keeper` which queue this node has now, and whether the copies at `keeper` are needed."""
+        """Answer a status request of `keeper`. This may make the older mail wait for that keeper's report."""
 
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], forwarded: Mapping[str, str]) -> None:
         """Add messages that are taken over from another node to this node's queue.
@@ -133,20 +177,16 @@ class _ReplicaFile:
         self.lock = asyncio.Lock()
         """Held while the copies are taken over or dropped, and while their owner begins a session."""
         self.handshake: pb.Opening | None = None
-        """The request with which the owner of the copies began its current session, or None."""
+        """The handshake of the owner's current session, or None."""
         self.sessions_count = 0
         """How many sessions the owner of the copies has begun.
 
         A decision about the copies is discarded if this number changes while the decision is being made.
         """
         self.is_up_to_date = False
-        """True if the copies are known to be up to date.
-
-        They were complete, and this node has been in contact with the cluster ever since, so their owner cannot have
-        switched to another keeper unnoticed.
-        """
+        """True from the end of a full sync until this node loses touch with the cluster, or the owner moves on."""
         self.ask_at = 0.0
-        """When other nodes are next asked about these copies."""
+        """When other nodes are next asked about these copies; 0 means at the next check."""
         self.pause_s = 0.0
         """The last pause between two such rounds of questions. It grows with each round."""
         self.owner_has_queue = False
@@ -154,8 +194,30 @@ class _ReplicaFile:
         self.owner_workers: Sequence[str] = ()
         """The ids of the workers of the owner's machine, if it has named them since this node was started."""
         self.unwitnessed: dict[str, int] | None = None
-        """The messages taken over here that no witness has recorded; None when the witnesses know everything."""
+        """The adoptions of the messages taken over here that no witness has recorded. See `witness_backlog`."""
         self.inform_at = 0.0
+        """When the witnesses are next told about `unwitnessed`."""
+
+    @property
+    def witness_backlog(self) -> WitnessBacklog:
+        if self.unwitnessed is None:
+            return WitnessBacklog.NONE
+        return WitnessBacklog.IDS if self.unwitnessed else WitnessBacklog.LAST_PAGE
+
+    def ask_soon(self) -> None:
+        """Have the next check ask about these copies, and begin again with short pauses."""
+        self.pause_s = 0.0
+        self.ask_at = 0.0
+
+    def schedule_next_round(self, presence: Presence) -> None:
+        """Set the time of the next round of questions: late during a session, and otherwise after a growing pause."""
+        self.pause_s = min(PAUSE_MAX_S, self.pause_s * PAUSE_FACTOR + PAUSE_STEP_S)
+        has_session = presence is Presence.REACHABLE and self.handshake is not None
+        self.ask_at = _now() + (IDLE_PROBE_S if has_session else self.pause_s)
+
+    async def has_copies_newer_than(self, opening: pb.Opening) -> bool:
+        """Return True if the handshake shows a queue from a backup, and there are copies that it would overwrite."""
+        return self.db.is_ahead_of(opening) and await self.run(self.db.count_copies) > 0
 
     def has_session_with(self, opening: pb.Opening) -> bool:
         """Return True if the process that has built `opening` sends copies now.
@@ -164,9 +226,7 @@ class _ReplicaFile:
         """
         if self.handshake is None:
             return False
-        return [position.start for position in self.handshake.lineage] == [
-            position.start for position in opening.lineage
-        ]
+        return [mark.start for mark in self.handshake.lineage] == [mark.start for mark in opening.lineage]
 
     async def run(self, function: Callable[..., T], *values: Any) -> T:
         """Call a blocking method of the `KeptQueue` in the thread that is reserved for it."""
@@ -199,9 +259,9 @@ class Keeper:
         self._unopened = set(list_kept_queues(folder))
         """Queues whose files exist, but have not been opened since the start."""
         self._not_resynced = set(self._unopened)
-        """Queues whose copies are from before the start, because their owners have not copied all mail since."""
+        """Queues whose copies are from before this node's start, and have had no full sync since."""
         self._restore_unsaved: set[str] = set()
-        """Those of them that come from a backup, and whose files do not say so yet. They cannot be used until then."""
+        """Queues whose files come from a backup, and do not say so yet. Each use of such a file first saves that."""
         self._log_id = TakeoverLogId(folder)
         self._damaged = set(list_kept_queues(folder, DAMAGED_SUFFIX))
         self.takeover_counts: dict[str, dict[str, int]] = {}
@@ -209,7 +269,7 @@ class Keeper:
         self.changes_count = 0
         """How often copies or records of takeovers have changed, so that an earlier backup of them is out of date."""
         self._dead: set[NodeId] = set()
-        """The ids of the nodes in `taken`."""
+        """The ids of the nodes in `takeover_counts`."""
         self._first_call = asyncio.Event()
         """Set when another node calls. A node that nobody has asked to keep copies has nothing to check."""
 
@@ -219,36 +279,43 @@ class Keeper:
         return sorted(state.owner_name for state in states if state.owner and state.phase is KeeperState.KEEPING)
 
     async def count_drain_blockers(self) -> int:
-        """Count the messages of other nodes for which this node has to stay before it counts as empty.
+        """Count the other nodes' messages for which a drain of this node waits, and show the reasons in `health`.
 
-        These are its copies, and the mail that it took over and no witness has recorded. Copies do not count while
-        their owner has the mail and no other node could keep them, or one of two nodes could never be drained.
-        `health` shows the reasons for a while.
+        These are its copies, and the mail that it has taken over and that a reachable witness could still record.
         """
         count = len(self._unopened)
-        here = self._cluster.membership().heard_at.keys()
+        reachable = self._cluster.membership().heard_at.keys()
         for replica in list(self._replicas.values()):
             state = replica.db.state
-            copies = 0
-            can_move = replica.owner_workers and self._cluster.find_candidates(replica.owner_workers)
-            if can_move or not (replica.owner_has_queue and state.owner in here):
-                try:
-                    copies = await replica.run(replica.db.count_copies)
-                except sqlite3.Error:
-                    copies = 1
-            unwitnessed = len(replica.unwitnessed) if replica.unwitnessed and here - {state.owner} else 0
+            copies = await self._count_blocking_copies(replica, is_owner_reachable=state.owner in reachable)
+            awaits_witness = replica.witness_backlog is WitnessBacklog.IDS and bool(reachable - {state.owner})
+            unwitnessed = len(replica.unwitnessed or ()) if awaits_witness else 0
             count += copies + unwitnessed
+            key = replica.db.queue_uuid
             if copies or unwitnessed:
                 text = (_DRAIN_AWAITS_COPIES if copies else _DRAIN_AWAITS_WITNESS).format(state.owner_name)
-                self._problems.show(
-                    Cause.COPIES_STAY, state.owner_name, text, lasts_s=IDLE_PROBE_S, key=replica.db.queue_uuid
-                )
+                self._problems.show(Cause.COPIES_STAY, state.owner_name, text, lasts_s=DRAIN_FINDING_S, key=key)
             else:
-                self._problems.clear(Cause.COPIES_STAY, replica.db.queue_uuid)
+                self._problems.clear(Cause.COPIES_STAY, key)
         return count
 
+    async def _count_blocking_copies(self, replica: _ReplicaFile, *, is_owner_reachable: bool) -> int:
+        """Count the copies in one file that a drain waits for. A file that cannot be read counts as one.
+
+        Copies that no other node could keep do not count while their owner has the mail. Otherwise one of two nodes
+        could never be drained.
+        """
+        can_move = replica.owner_workers and self._cluster.find_candidates(replica.owner_workers)
+        owner_has_mail = replica.owner_has_queue and is_owner_reachable
+        if owner_has_mail and not can_move:
+            return 0
+        try:
+            return await replica.run(replica.db.count_copies)
+        except sqlite3.Error:
+            return 1
+
     async def has_copies(self) -> bool:
-        """Return True if any file has copies, or cannot be read."""
+        """Return True if a file has copies or cannot be read. Use it at the start: it is False once all are open."""
         return bool(self._unopened) and await asyncio.to_thread(count_kept_messages, self._folder) > 0
 
     async def note_restore(self) -> None:
@@ -273,13 +340,13 @@ class Keeper:
     # -- calls of other nodes ------------------------------------------------------------------------------------------
 
     async def receive_copies(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt, None]:
-        """Receive and store the changes of the queue of the node `owner`, and yield a confirmation for each batch.
+        """Serve one session of `owner`: yield the pages of the takeover report, and then an ack for each batch.
 
-        The first receipts tell the owner which of its messages were taken over. Raises RefusedError.
+        Raises RefusedError.
         """
         self._first_call.set()
         opening = (await anext(parts, pb.Part())).opening
-        if not _QUEUE.fullmatch(opening.queue):
+        if not _QUEUE_UUID.fullmatch(opening.queue):
             raise RefusedError("the first part has to name a queue")
         has_no_records = opening.queue not in self._replicas and opening.queue not in self._unopened
         try:
@@ -294,12 +361,12 @@ class Keeper:
                 receipt.blank = has_no_records or replica.db.state.restored
                 yield receipt
             async for part in parts:
-                if part.taken_noted:
+                if part.taken_noted:  # the owner has applied the report, so no witness needs to know
                     replica.unwitnessed = None
                 if number := await replica.run(replica.db.apply_part, opening, part):
                     self._note_stored(replica, opening, part)
                     yield pb.Receipt(number=number)
-        except ConnectionError:
+        except ConnectionError:  # RefusedError is an OSError too, but not one of the disk
             raise
         except SessionOverError as error:
             raise RefusedError(str(error)) from error
@@ -326,72 +393,92 @@ class Keeper:
         replica = self._replicas.get(opening.queue)
         if replica is not None and replica.handshake is opening:
             replica.handshake = None
-            replica.pause_s = 0.0
-            replica.ask_at = 0.0
+            replica.ask_soon()
             replica.owner_has_queue = False
 
     async def _open_session(self, owner: NodeId, opening: pb.Opening) -> tuple[_ReplicaFile, list[tuple[str, int]]]:
-        """Begin a session in which `owner` sends copies, after waiting for any takeover of its mail to finish.
+        """Begin a session of `owner`, after any takeover of its mail has finished. Raises RefusedError.
 
-        Returns the open file, and for each message that was taken over its queue id and its number of takeovers. A
-        node with a new key has a new id, and gets the copies of its queue when the former id is away.
+        Returns the open file, and the queue id and adoptions of each message that was taken over.
         """
-        deadline = _now() + AWAY_S
-        while is_dead(self._cluster.membership(), owner):  # the new copies would be taken over at once
-            if _now() >= deadline:
-                raise RefusedError("the keeper considers this relay dead")
-            await asyncio.sleep(CHECK_S / 5)
+        await self._wait_until_alive(owner)
         while True:
             replica = await self._open_replica(opening.queue)
             async with replica.lock:
-                db = replica.db
-                if self._replicas.get(opening.queue) is not replica:  # it was removed meanwhile
+                if self._replicas.get(opening.queue) is not replica:  # it was removed during the wait for the lock
                     continue
-                if db.state.owner not in ("", owner) and not is_away(self._cluster.membership(), db.state.owner):
-                    raise RefusedError("the queue is another relay's")
+                self._check_may_claim(replica, owner)
                 replica.sessions_count += 1
-                await replica.run(db.end_session)
-                if db.is_ahead_of(opening) and await replica.run(db.count_copies) > 0:
+                await replica.run(replica.db.end_session)
+                if await replica.has_copies_newer_than(opening):
+                    # This raises, or leaves no copies, so it happens once. It may also delete the file.
                     await self._take_over_before_resync(replica, owner)
                     continue
-                if db.state.phase is KeeperState.TAKING:  # the last step may have reached the queue, but not the file
-                    batch = _count_adoptions(await replica.run(db.read_batch))
-                    await replica.run(db.finish_batch, await self._store.find_adopted(batch))
-                taken = await replica.run(db.open_session, owner, opening)
-                replica.handshake = opening
-                replica.ask_at = _now() + IDLE_PROBE_S
-                replica.owner_has_queue = True
-                replica.owner_workers = opening.machine
-                self._problems.clear(Cause.TAKEOVER_BLOCKED, db.queue_uuid)
-                await self._save_members(replica, self._cluster.membership())
-                return replica, list(taken.items())
+                return replica, await self._accept_handshake(replica, owner, opening)
+
+    async def _wait_until_alive(self, owner: NodeId) -> None:
+        """Wait until `owner` no longer counts as dead, so that its new copies stay. Raises RefusedError."""
+        deadline = _now() + AWAY_S
+        while is_dead(self._cluster.membership(), owner):
+            if _now() >= deadline:
+                raise RefusedError("the keeper considers this relay dead")
+            await asyncio.sleep(RETURN_CHECK_S)
+
+    def _check_may_claim(self, replica: _ReplicaFile, owner: NodeId) -> None:
+        """Raise RefusedError if the queue belongs to another node id that is not away.
+
+        A node with a new key has a new id, and gets the copies of its queue back. A clone of a running node does not.
+        """
+        known_owner = replica.db.state.owner
+        if known_owner not in ("", owner) and not is_away(self._cluster.membership(), known_owner):
+            raise RefusedError("the queue is another relay's")
+
+    async def _accept_handshake(
+        self, replica: _ReplicaFile, owner: NodeId, opening: pb.Opening
+    ) -> list[tuple[str, int]]:
+        """Record the new session, and return the messages for the takeover report. The caller holds the lock."""
+        db = replica.db
+        if db.state.phase is KeeperState.TAKING:
+            # A takeover was interrupted. Its last batch may be in this node's queue without being marked in the file.
+            batch = _count_adoptions(await replica.run(db.read_batch))
+            await replica.run(db.finish_batch, await self._store.find_adopted(batch))
+        taken = await replica.run(db.open_session, owner, opening)
+        replica.handshake = opening
+        replica.ask_at = _now() + IDLE_PROBE_S
+        replica.owner_has_queue = True
+        replica.owner_workers = opening.machine
+        self._problems.clear(Cause.TAKEOVER_BLOCKED, db.queue_uuid)
+        await self._refresh_saved_state(replica, self._cluster.membership())
+        return list(taken.items())
 
     async def _read_taken(self, owner: NodeId, queue_uuid: str) -> list[tuple[str, int]]:
-        """Return the queue id and number of takeovers of each message taken over from `owner`.
-
-        Writes nothing to disk.
-        """
+        """Return the queue id and adoptions of each message taken over from `owner`, without writing to disk."""
         replica = self._replicas.get(queue_uuid)
         if replica is None or replica.db.state.owner != owner:
             return []
         return list((await replica.run(replica.db.read_taken)).items())
 
     async def _report_taken(self, owner: NodeId, taken: Sequence[tuple[str, int]], heir: str) -> list[pb.Receipt]:
-        """Build the gRPC messages that tell a returning node which messages this node, or `heir`, has taken over."""
-        if taken and not await self._was_readopted(owner, taken):  # the mail would be on this disk only
+        """Build the pages of the report of what this node, or the node named `heir`, has taken over from `owner`.
+
+        The owner drops these messages, which would leave them on this disk only. So they first get a second copy.
+        """
+        if taken and not await self._was_readopted(owner, taken):
             await self._local.wait_until_synced(owner)
         pages = (dict(taken[start : start + IDS_MAX]) for start in range(0, len(taken), IDS_MAX))
         return [*(pb.Receipt(taken=page, adoptions=page.values(), more=True) for page in pages), pb.Receipt(heir=heir)]
 
     async def _was_readopted(self, owner: NodeId, taken: Sequence[tuple[str, int]]) -> bool:
-        """Return True if `owner` has taken back all of `taken` that waits here, so that it will give up nothing.
+        """Return True if none of `taken` waits here that `owner` has not taken over again from this node.
 
-        It then accepts no copies from this node until it has a keeper itself, so each would wait for the other.
+        The report then makes the owner drop nothing, so it need not wait for a second copy. Waiting could deadlock,
+        because the owner delays its own report to this node in the same way.
         """
         if len(taken) > IDS_MAX:
             return False
         with suppress(*_DISK_ERRORS):
             waiting = await self._store.find_waiting([queue_id for queue_id, _ in taken])
+            # A message that the owner has taken back has one adoption more there than here.
             question = pb.Transfers(adoptions={key: count + 1 for key, count in taken if key in waiting})
             async with asyncio.timeout(READOPTION_TIMEOUT_S), self._cluster.connect(owner) as connection:
                 return waiting <= set((await connection.find_transfers(question)).newer)
@@ -409,46 +496,51 @@ class Keeper:
             raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
 
     async def answer(self, caller: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell another node what this one knows of a queue, and whether it considers the owner dead.
+        """Answer a question of any kind (questions.py), as the owner, a witness and a keeper of the queue at once.
 
-        The owner of that queue may be this node. News in the question, and the consent to a takeover, are on disk
-        before the answer is given. Raises RefusedError.
+        A vote or a notice is on disk before the answer is given. Raises RefusedError.
         """
         owner = NodeId(question.owner)
         if question.taken or question.empty:
-            self._first_call.set()
-            self._count_takeover(owner, self._cluster.name_of(caller), question.taken)
-        if question.taken:
-            self._local.note_heir(owner, caller)
+            self._note_takeover_total(owner, caller, question.taken)
         answer = self._local.answer_as_owner(caller, question)
         answer.away = owner != self._cluster.node_id and is_dead(self._cluster.membership(), owner)
         try:
-            await self._record_as_witness(caller, question, agrees=answer.away and not question.waits)
-            with suppress(_RemovedError):
+            await self._record_as_witness(caller, question, sees_dead=answer.away)
+            with suppress(_RemovedError):  # without a file, this node knows nothing of the queue
                 await self._fill_answer(await self._open_replica(question.queue, create=False), question, answer)
             if caller == owner:
-                answer.other_queues.extend(await self._find_earlier_queues(owner, question.queue))
-                answer.memos.extend(self._cluster.find_memos(owner) if question.wants_memos else ())
-                answer.past = await self._read_log_id()
+                await self._fill_poll_reply(owner, question, answer)
         except _DISK_ERRORS as error:
             raise RefusedError(str(error)) from error
         return answer
 
+    def _note_takeover_total(self, owner: NodeId, heir: NodeId, total: int) -> None:
+        """Handle the news that `heir` has finished taking over `total` messages of `owner`."""
+        self._first_call.set()
+        self._count_takeover(owner, self._cluster.name_of(heir), total)
+        if total:
+            self._local.note_heir(owner, heir)
+
+    async def _fill_poll_reply(self, owner: NodeId, question: pb.Question, answer: pb.Answer) -> None:
+        """Add to an answer what only the owner of the queue is told."""
+        answer.other_queues.extend(await self._find_earlier_queues(owner, question.queue))
+        answer.memos.extend(self._cluster.find_memos(owner) if question.wants_memos else ())
+        answer.past = await self._read_log_id()
+
     async def _read_log_id(self) -> str:
+        """Return this node's log id. The first call on a new disk chooses one."""
         async with self._files_lock:
             if not self._log_id.id:
                 await asyncio.to_thread(self._log_id.rotate)
         return self._log_id.id
 
-    async def _record_as_witness(self, caller: NodeId, question: pb.Question, *, agrees: bool) -> None:
-        """Store the news in a question, or else that `caller` may take over or has taken over a third node's mail.
-
-        `agrees` is True if the answer will consent to a takeover. Only a failure to store news is raised.
-        """
-        is_about_third_relay = question.owner not in (caller, self._cluster.node_id)
-        if question.record or question.complete or question.outdated:
+    async def _record_as_witness(self, caller: NodeId, question: pb.Question, *, sees_dead: bool) -> None:
+        """Write into the takeover log what a question requires, such as this node's vote for `caller`."""
+        duty = find_witness_duty(question, caller, self._cluster.node_id, sees_dead=sees_dead)
+        if duty is WitnessDuty.RECORD_NOTICE:
             await self._write_witness_record(caller, question)
-        elif is_about_third_relay and (agrees or question.taken):
+        elif duty is WitnessDuty.RECORD_HEIR:
             try:
                 await self._write_witness_record(caller, question)
             except _DISK_ERRORS:  # a full disk must not prevent a takeover
@@ -467,7 +559,7 @@ class Keeper:
 
     async def _write_witness_record(self, caller: NodeId, news: pb.Question) -> None:
         """Write what `caller` says about a queue into that queue's file, which is created if there is none."""
-        if not _QUEUE.fullmatch(news.queue):
+        if not _QUEUE_UUID.fullmatch(news.queue):
             raise RefusedError("the question has to name a queue")
         self._first_call.set()
         replica = await self._open_replica(news.queue)
@@ -476,25 +568,22 @@ class Keeper:
         self.changes_count += 1
 
     async def _fill_answer(self, replica: _ReplicaFile, question: pb.Question, answer: pb.Answer) -> None:
-        """Add to an answer what the file of the queue in question says."""
-        has_takeover_records = await replica.run(replica.db.has_takeover_records)
+        """Add to an answer what the file of the queue says. This node names itself as an heir if it has a report."""
+        has_records = await replica.run(replica.db.has_takeover_records)
         state = replica.db.state
-        answer.has_file = has_takeover_records or state.phase is not KeeperState.EMPTY or state.synced_session > 0
+        is_or_was_keeper = state.phase is not KeeperState.EMPTY or state.synced_session > 0
+        answer.has_file = has_records or is_or_was_keeper
         answer.session = state.find_synced_session(decode_position(question.mark))
         answer.outdated = state.stale_through
         answer.heirs.extend(state.possible_heirs)
-        if (
-            has_takeover_records
-            or state.phase is KeeperState.TAKING
-            or await self._is_owner_restored(replica, question)
-        ):
+        if has_records or state.phase is KeeperState.TAKING or await self._is_owner_restored(replica, question):
             answer.heirs.append(self._cluster.node_id)
 
     async def _is_owner_restored(self, replica: _ReplicaFile, question: pb.Question) -> bool:
         """Return True if a question shows that the owner was restored, so that the copies have to be taken over."""
         if not question.HasField("opening") or replica.has_session_with(question.opening):
             return False
-        return replica.db.is_ahead_of(question.opening) and await replica.run(replica.db.count_copies) > 0
+        return await replica.has_copies_newer_than(question.opening)
 
     async def find_transfers(self, request: pb.Transfers) -> pb.Received:
         """Tell a node that is taking over mail which of the messages it need not deliver. Raises RefusedError.
@@ -547,51 +636,60 @@ class Keeper:
             if is_owner_away:
                 replica.owner_has_queue = False
             if replica.handshake is None or is_owner_away:
-                replica.pause_s = 0.0
-                replica.ask_at = 0.0
+                replica.ask_soon()
 
     async def _check_copies(self, replica: _ReplicaFile) -> None:
-        """Check the copies of one queue. If it is time, ask the owner or the other nodes, and act on the verdict."""
+        """Do the periodic work for one queue, and decide about its copies if a round of questions is due."""
         membership = self._cluster.membership()
         owner = replica.db.state.owner
-        if _now() >= compute_lease_expiry(membership, alone=False):  # the owner may have replaced this keeper unnoticed
+        is_out_of_touch = _now() >= compute_lease_expiry(membership, alone=False)
+        if is_out_of_touch:  # the owner may have replaced this keeper unnoticed
             replica.is_up_to_date = False
         if not owner or replica.lock.locked():
             return
         await self._inform_witnesses(replica)
         with suppress(sqlite3.OperationalError):  # a full disk must not prevent the verdict
-            await self._save_members(replica, membership)
-        is_reachable = owner in membership.heard_at
-        if _now() < replica.ask_at or not (is_reachable or is_dead(membership, owner)):
-            return
+            await self._refresh_saved_state(replica, membership)
+        presence = find_presence(membership, owner)
+        if _now() >= replica.ask_at and presence is not Presence.MISSING:
+            replica.schedule_next_round(presence)
+            await self._run_round(replica, owner, presence)
+
+    async def _run_round(self, replica: _ReplicaFile, owner: NodeId, presence: Presence) -> None:
+        """Ask the owner or the witnesses, and carry out the verdict unless the owner has come back meanwhile."""
         sessions_count = replica.sessions_count
-        replica.pause_s = min(PAUSE_MAX_S, replica.pause_s * 1.2 + CHECK_S / 10)
-        replica.ask_at = _now() + (IDLE_PROBE_S if is_reachable and replica.handshake is not None else replica.pause_s)
-        if is_reachable:
+        if presence is Presence.REACHABLE:
             verdict = await self._decide_with_owner(replica)
         else:
-            verdict = await self._decide_takeover(replica, owner_lost_queue=owner not in replica.db.state.members)
+            is_forgotten = owner not in replica.db.state.members  # only `node forget` removes an absent owner
+            verdict = await self._decide_takeover(replica, owner_lost_queue=is_forgotten)
         async with replica.lock:
-            if replica.sessions_count == sessions_count and (
-                is_reachable or is_dead(self._cluster.membership(), owner)
-            ):
-                await self._carry_out(replica, verdict)
+            if replica.sessions_count != sessions_count:
+                return
+            if presence is Presence.DEAD and not is_dead(self._cluster.membership(), owner):
+                return
+            await self._carry_out(replica, verdict)
 
-    async def _save_members(self, replica: _ReplicaFile, membership: MembershipView) -> None:
-        """Save the current members of the cluster in the file of copies, so that a later majority counts them all."""
+    async def _refresh_saved_state(self, replica: _ReplicaFile, membership: MembershipView) -> None:
+        """Save the members that a later majority has to count, and clear `held` once its takeover has ended."""
         state = replica.db.state
-        members = set(state.members) - membership.forgotten
-        if state.owner in membership.heard_at:
-            running = {*membership.heard_at, *membership.away_s} - membership.stopped
-            members = running if replica.handshake is not None else {*members, state.owner}
+        if state.owner not in membership.heard_at:  # the list is frozen, but the operator can remove nodes
+            members = set(state.members) - membership.forgotten
+        elif replica.handshake is None:  # a forgotten owner may have come back
+            members = (set(state.members) - membership.forgotten) | {state.owner}
+        else:
+            members = {*membership.heard_at, *membership.away_s} - membership.stopped
         held = state.held and state.phase is KeeperState.TAKING
         if members != set(state.members) or held != state.held:
             await replica.run(partial(replica.db.try_save_state, members=tuple(sorted(members)), held=held))
 
     async def _decide_with_owner(self, replica: _ReplicaFile) -> TakeoverVerdict:
-        """Decide what to do with copies whose owner is reachable, by asking whether it has the mail and needs them."""
+        """Decide about copies whose owner is reachable, by asking whether it has the mail and needs them.
+
+        If the owner has recovered and is in sync, this also deletes the votes and the stale notice that it needed.
+        """
         db = replica.db
-        question = _build_question(replica.db)
+        question = build_status_request(db.state.owner, db.queue_uuid, db.state.position)
         question.unreported = db.state.phase is KeeperState.TAKING or await replica.run(db.has_takeover_records)
         answer = await ask(self._cluster, db.state.owner, question)
         if answer is None:
@@ -599,44 +697,57 @@ class Keeper:
         replica.owner_has_queue = answer.own_queue == db.queue_uuid and not answer.restored
         if not replica.owner_has_queue:
             return await self._decide_takeover(replica, owner_lost_queue=True)
-        if replica.handshake is None:
+        if replica.handshake is None:  # the owner runs, and sends its changes elsewhere or nowhere
             replica.is_up_to_date = False
         if not answer.unsettled and (db.state.possible_heirs or db.state.stale_through):
             await replica.run(partial(db.try_save_state, possible_heirs=(), stale_through=0))
         return TakeoverVerdict.KEEP if answer.kept_by_you or question.unreported else TakeoverVerdict.DROP
 
     async def _decide_takeover(self, replica: _ReplicaFile, *, owner_lost_queue: bool) -> TakeoverVerdict:
-        """Ask the other nodes, and decide whether to take over copies whose owner is dead or has lost the mail."""
+        """Collect votes, and decide whether to take over copies whose owner is dead or has lost the mail."""
         state = replica.db.state
-        if state.phase is not KeeperState.KEEPING:
-            return TakeoverVerdict.TAKE_OVER if state.phase is KeeperState.TAKING else TakeoverVerdict.KEEP
-        written_session = replica.db.written_session
-        members = frozenset(state.members)
+        if state.phase is KeeperState.TAKING:  # an interrupted takeover goes on without a new vote
+            return TakeoverVerdict.TAKE_OVER
+        if state.phase is KeeperState.EMPTY:
+            return TakeoverVerdict.KEEP
         facts = TakeoverFacts(
-            state.owner,
-            written_session,
-            members,
-            replica.is_up_to_date,
-            owner_lost_queue,
-            state.stale_through,
-            state.restored,
+            owner=state.owner,
+            written_session=replica.db.written_session,
+            members=frozenset(state.members),
+            is_up_to_date=replica.is_up_to_date,
+            owner_lost_queue=owner_lost_queue,
+            stale_through=state.stale_through,
+            restored=state.restored,
         )
-        others = self._list_others(state.owner)
         alone = self._local.may_take_alone()
-        question = _build_question(replica.db)
-        question.waits = state.restored and not (owner_lost_queue or alone)
-        answers = await asyncio.gather(*(ask(self._cluster, node, question) for node in others))
-        given = {node: answer for node, answer in zip(others, answers, strict=True) if answer is not None}
-        with_newer_copy = [node for node, answer in given.items() if answer.session > written_session]
-        excluded = await self._read_excluded(replica, with_newer_copy)
-        votes = {
-            node: Vote(answer.away, answer.session, answer.outdated, is_partial=bool(excluded.get(node)))
-            for node, answer in given.items()
-        }
+        # Restored copies wait for an owner that may return. A recorded vote would make that owner wait in turn.
+        is_pre_vote = state.restored and not (owner_lost_queue or alone)
+        votes = await self._collect_votes(replica, facts, is_pre_vote=is_pre_vote)
         return decide_takeover(facts, votes, self._cluster.membership(), alone=alone)
 
+    async def _collect_votes(
+        self, replica: _ReplicaFile, facts: TakeoverFacts, *, is_pre_vote: bool
+    ) -> dict[NodeId, Vote]:
+        """Send a vote request to the reachable witnesses, and return the votes of those that answer."""
+        db = replica.db
+        witnesses = self._list_witnesses(facts.owner)
+        request = build_vote_request(db.state.owner, db.queue_uuid, db.state.position, is_pre_vote=is_pre_vote)
+        answers = await asyncio.gather(*(ask(self._cluster, node, request) for node in witnesses))
+        given = {node: answer for node, answer in zip(witnesses, answers, strict=True) if answer is not None}
+        with_later_sync = [node for node, answer in given.items() if answer.session > facts.written_session]
+        excluded = await self._read_excluded(replica, with_later_sync)
+        return {
+            node: Vote(
+                sees_dead=answer.away,
+                synced_session=answer.session,
+                stale_through=answer.outdated,
+                is_partial=bool(excluded.get(node)),
+            )
+            for node, answer in given.items()
+        }
+
     async def _read_excluded(self, replica: _ReplicaFile, nodes: Iterable[NodeId]) -> dict[NodeId, set[str]]:
-        """Return for each node the ids of the messages in this file of which its tags allow it no copy.
+        """Return for each node the ids of the messages in this file whose policy excludes that node's tags.
 
         The file is read once for each distinct list of tags.
         """
@@ -661,37 +772,58 @@ class Keeper:
         if verdict in (TakeoverVerdict.TAKE_OVER, TakeoverVerdict.HOLD):
             await self._take_over(replica, hold=verdict is TakeoverVerdict.HOLD)
         elif verdict is TakeoverVerdict.DROP:
-            state = db.state
-            # Witnesses may name this node as an heir. Without the file, the owner would suspect a lost disk.
-            is_needed = (
-                not replica.owner_has_queue or len(state.full_syncs) > 1 or state.possible_heirs or state.stale_through
-            )
-            if is_needed or await replica.run(db.has_takeover_records):
-                await replica.run(db.drop_copies)
-            else:
-                await self._remove(replica)
-            if state.phase is KeeperState.KEEPING:
-                self.changes_count += 1
+            await self._drop_copies(replica)
         self._problems.clear(Cause.TAKEOVER_BLOCKED, db.queue_uuid)
+
+    async def _drop_copies(self, replica: _ReplicaFile) -> None:
+        """Delete the copies of a queue, and their file too unless another node may still ask for its records."""
+        db = replica.db
+        state = db.state
+        # Witnesses may name this node as an heir. Without the file, a returning owner would suspect a lost disk.
+        owner_may_ask = not replica.owner_has_queue
+        knows_of_restore = len(state.full_syncs) > 1
+        is_witness = bool(state.possible_heirs or state.stale_through)
+        is_file_needed = owner_may_ask or knows_of_restore or is_witness
+        if is_file_needed or await replica.run(db.has_takeover_records):
+            await replica.run(db.drop_copies)
+        else:
+            await self._remove(replica)
+        if state.phase is KeeperState.KEEPING:  # the phase before the drop
+            self.changes_count += 1
 
     # -- taking over ---------------------------------------------------------------------------------------------------
 
     async def _take_over(self, replica: _ReplicaFile, *, hold: bool) -> None:
-        """Move the copies into this node's queue in batches; as held mail if `hold` is set.
+        """Move the copies into this node's queue, as held mail if `hold` is set, and tell the other nodes.
 
         A call after an error or a restart continues where the last one stopped.
         """
         db = replica.db
         began = _now()
-        count = 0
         replica.handshake = None
         if db.state.phase is KeeperState.KEEPING:
             await replica.run(db.begin_takeover, hold)
         state = db.state
+        count = await self._adopt_batches(replica, state, began)
+        await replica.run(db.drop_copies)
+        was_up_to_date = replica.is_up_to_date and not state.held
+        replica.is_up_to_date = False
+        # Event copies.taken_over: This node has taken over the mail of which it kept copies.
+        log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
+        if count:
+            self._local.note_takeover(state, count)
+            self._local.note_heir(state.owner, self._cluster.node_id)
+        if count or was_up_to_date:  # only copies that were up to date show that the owner had no mail
+            await self._announce_takeover(replica)
+
+    async def _adopt_batches(self, replica: _ReplicaFile, state: KeptState, began: float) -> int:
+        """Add the copies to this node's queue batch by batch, except duplicates. Return how many were added."""
+        db = replica.db
         unwitnessed = await replica.run(partial(db.read_taken, include_others=False))
-        replica.unwitnessed = unwitnessed
+        replica.unwitnessed = unwitnessed  # one dict: this method adds to it, and `_inform_witnesses` removes
         # Event copies.takeover: This node begins to take over the mail of which it keeps copies.
         log.warning("copies.takeover", owner=state.owner_name, held=state.held)
+        count = 0
         async with connect_all(self._cluster, self._cluster.membership().heard_at) as others:
             after = ""
             excluded = await self._read_excluded(replica, others)
@@ -703,58 +835,50 @@ class Keeper:
                 after = messages[-1].queue_id
                 count += len(to_adopt)
                 unwitnessed.update(_count_adoptions(to_adopt))
-                if _now() - began >= CHECK_S:  # a short takeover does not wait for the witnesses
+                if _now() - began >= SHORT_TAKEOVER_S:
                     await self._inform_witnesses(replica)
-        await replica.run(db.drop_copies)
-        was_up_to_date = replica.is_up_to_date and not state.held
-        replica.is_up_to_date = False
-        # Event copies.taken_over: This node has taken over the mail of which it kept copies.
-        log.warning("copies.taken_over", owner=state.owner_name, count=count, took_s=round(_now() - began, 3))
-        if count:
-            self._local.note_takeover(state, count)
-            self._local.note_heir(state.owner, self._cluster.node_id)
-        if count or was_up_to_date:
-            await self._announce_takeover(replica)
+        return count
 
     async def _announce_takeover(self, replica: _ReplicaFile) -> None:
         """Tell all nodes how much mail was taken over, so that they no longer report it as waiting at its owner."""
         db = replica.db
         total = await replica.run(db.count_own_takeovers)
         self._count_takeover(db.state.owner, self._name, total)
-        # Without `waits`, the witnesses would take the news of an empty queue for a request to take it over.
-        news = pb.Question(owner=db.state.owner, queue=db.queue_uuid, taken=total, empty=not total, waits=not total)
+        news = build_takeover_total(db.state.owner, db.queue_uuid, total)
         await asyncio.gather(*(ask(self._cluster, node, news) for node in self._cluster.membership().heard_at))
 
     async def _inform_witnesses(self, replica: _ReplicaFile) -> None:
-        """Have the other nodes record what this node has taken over, in case it is gone when the owner returns.
+        """Send the witnesses the next page of what this node has taken over, if one is due.
 
-        The owner gives mail up on the word of a witness, so witnesses learn only of mail that does not need this disk.
+        A returning owner drops mail on the word of a witness. So a page lists only durable messages: those that have
+        ended, or have a second copy again.
         """
+        if replica.witness_backlog is WitnessBacklog.NONE or _now() < replica.inform_at:
+            return
         unwitnessed = replica.unwitnessed
+        assert unwitnessed is not None
         state = replica.db.state
-        if unwitnessed is None or _now() < replica.inform_at:
+        witnesses = self._list_witnesses(state.owner)
+        if not witnesses:
             return
-        others = self._list_others(state.owner)
-        if not others:
-            return
-        durable = (await self._local.find_durable(list(unwitnessed)))[:WITNESS_IDS_MAX]
-        news = pb.Question(
-            owner=state.owner, queue=replica.db.queue_uuid, record={key: unwitnessed[key] for key in durable}
-        )
-        news.complete = len(durable) == len(unwitnessed) and state.phase is not KeeperState.TAKING
-        pause_s = CHECK_S if len(durable) == WITNESS_IDS_MAX else max(CHECK_S, len(unwitnessed) / WITNESS_IDS_MAX)
-        if durable or news.complete:
-            answers = await asyncio.gather(*(ask(self._cluster, node, news) for node in others))
+        durable = await self._local.find_durable(list(unwitnessed))
+        page = {queue_id: unwitnessed[queue_id] for queue_id in durable[:WITNESS_IDS_MAX]}
+        is_last = len(page) == len(unwitnessed) and state.phase is not KeeperState.TAKING
+        is_page_full = len(page) == WITNESS_IDS_MAX
+        pause_s = CHECK_S if is_page_full else max(CHECK_S, len(unwitnessed) / LOOKUPS_PER_S)
+        if page or is_last:
+            news = build_takeover_ids(state.owner, replica.db.queue_uuid, page, is_last=is_last)
+            answers = await asyncio.gather(*(ask(self._cluster, node, news) for node in witnesses))
             if all(answer is None for answer in answers):
                 pause_s = PAUSE_MAX_S
-            elif news.complete:
+            elif is_last:
                 replica.unwitnessed = None
             else:
-                for queue_id in durable:
+                for queue_id in page:
                     del unwitnessed[queue_id]
         replica.inform_at = _now() + pause_s
 
-    def _list_others(self, owner: NodeId) -> list[NodeId]:
+    def _list_witnesses(self, owner: NodeId) -> list[NodeId]:
         return [node for node in self._cluster.membership().heard_at if node != owner]
 
     async def _find_duplicates(
@@ -811,7 +935,7 @@ class Keeper:
                     pause_s = min(pause_s, await replica.run(replica.db.shrink, _now()))
 
     async def _open_replica(self, queue_uuid: str, *, create: bool = True) -> _ReplicaFile:
-        """Return the open file with the copies of a queue, and open it first if necessary.
+        """Return the open file of a queue. If it comes from a backup and does not say so yet, save that first.
 
         If there is no such file, create it if `create` is set, and otherwise raise _RemovedError.
         """
@@ -819,23 +943,30 @@ class Keeper:
             if queue_uuid not in self._replicas:
                 if not create and queue_uuid not in self._unopened:
                     raise _RemovedError
-                replica = self._replicas[queue_uuid] = _ReplicaFile(
-                    await asyncio.to_thread(KeptQueue, self._folder, queue_uuid)
-                )
-                self._unopened.discard(queue_uuid)
-                self._problems.clear(Cause.TAKEOVER_BLOCKED, queue_uuid)
-                if taken := await replica.run(partial(replica.db.read_taken, include_others=False)):
-                    self._count_takeover(replica.db.state.owner, self._name, len(taken))
-                    replica.unwitnessed = taken
-                elif witnessed := await replica.run(replica.db.read_taken):
-                    self._count_takeover(replica.db.state.owner, replica.db.state.heir_name, len(witnessed))
+                await self._load_replica(queue_uuid)
             replica = self._replicas[queue_uuid]
             if queue_uuid in self._restore_unsaved:
-                is_taking = replica.db.state.phase is KeeperState.TAKING
-                await replica.run(partial(replica.db.try_save_state, restored=True, held=is_taking))
-                if replica.db.state.restored:
-                    self._restore_unsaved.discard(queue_uuid)
+                await self._save_restored(replica)
             return replica
+
+    async def _load_replica(self, queue_uuid: str) -> None:
+        """Open or create the file of a queue, and recall the takeovers that it records."""
+        db = await asyncio.to_thread(KeptQueue, self._folder, queue_uuid)
+        replica = self._replicas[queue_uuid] = _ReplicaFile(db)
+        self._unopened.discard(queue_uuid)
+        self._problems.clear(Cause.TAKEOVER_BLOCKED, queue_uuid)
+        if taken := await replica.run(partial(db.read_taken, include_others=False)):
+            self._count_takeover(db.state.owner, self._name, len(taken))
+            replica.unwitnessed = taken
+        elif witnessed := await replica.run(db.read_taken):
+            self._count_takeover(db.state.owner, db.state.heir_name, len(witnessed))
+
+    async def _save_restored(self, replica: _ReplicaFile) -> None:
+        """Try to record in a file that it comes from a backup. The rest of an interrupted takeover is then held."""
+        db = replica.db
+        await replica.run(partial(db.try_save_state, restored=True, held=db.state.phase is KeeperState.TAKING))
+        if db.state.restored:
+            self._restore_unsaved.discard(db.queue_uuid)
 
     async def _remove(self, replica: _ReplicaFile) -> None:
         async with self._files_lock:
@@ -866,7 +997,7 @@ class Keeper:
         async with self._files_lock:
             if (replica := self._replicas.pop(queue_uuid, None)) is not None:
                 await replica.close()
-            self._unopened.add(queue_uuid)  # if it cannot be renamed, the next look finds it again
+            self._unopened.add(queue_uuid)  # if it cannot be renamed, the next check finds it again
             with suppress(OSError):
                 await asyncio.to_thread(set_aside, self._folder, queue_uuid)
                 self._unopened.discard(queue_uuid)
@@ -885,8 +1016,8 @@ class Keeper:
             else:
                 self._damaged.discard(queue_uuid)
                 self._problems.clear(Cause.DAMAGED_COPIES, queue_uuid)
-        retired = [replica for replica in self._replicas.values() if replica.db.state.phase is KeeperState.EMPTY]
-        if len(retired) > EMPTY_FILES_MAX and not (oldest := retired[0]).lock.locked():
+        empty = [replica for replica in self._replicas.values() if replica.db.state.phase is KeeperState.EMPTY]
+        if len(empty) > EMPTY_FILES_MAX and not (oldest := empty[0]).lock.locked():
             async with oldest.lock:
                 if bool(oldest.db.state.possible_heirs) or await oldest.run(oldest.db.has_takeover_records):
                     await self._rotate_log_id()
@@ -894,11 +1025,7 @@ class Keeper:
 
 
 class _RemovedError(Exception):
-    """The file with the copies of a queue was deleted before the periodic check reached it."""
-
-
-def _build_question(db: KeptQueue) -> pb.Question:
-    return pb.Question(owner=db.state.owner, queue=db.queue_uuid, mark=encode_position(db.state.position))
+    """A queue has no file here: there never was one, or it has been deleted."""
 
 
 def _count_adoptions(messages: Sequence[KeptMessage]) -> dict[str, int]:

@@ -1,16 +1,26 @@
-"""The SQLite file in which this node keeps second copies of one other node's waiting mail. Its tables are:
+"""The SQLite file with the second copies of one other node's queue, and the takeover log for that queue.
 
-    state       whose queue it is, the session of its latest whole copy, and the `KeeperState`
+Other releases read the file too, so its tables and columns keep their first names:
+
+    state       the owner, the session of the last full sync, and the `KeeperState` (in the column `taken`)
     fact        the other fields of `KeptState`, as JSON; early 0.1.0 builds expect four columns in `state`
-    message     the entry; once it is taken over its columns are empty, and its id remains for the returning owner
-    taken       the number of adoptions that a message got when this node, or another one, took it over
-    piece       the mail data, in pieces; those of a large message arrive before its row in `message`
-    delivery    the deliveries
-    history     the history
-    ended       messages that have ended since the session began, until the copy is whole: a former keeper may have them
+    message     the queue's entry for a message, as JSON (in `columns`)
+    taken       the adoptions that a message got when this node, or another one, took it over
+    piece       the mail data, in pieces
+    delivery    the deliveries, each with its number within the message (in `copy`)
+    history     the lines that say what has happened to a message
+    ended       messages that have ended during the present full sync; a former keeper may still have them
 
-Each group of changes is one transaction, which is on disk when `add` returns its number. Methods block, must be called
-on one thread at a time, and raise sqlite3.Error or OSError. Any thread may read `state`, which is always committed.
+What is known of a message follows from the tables that have it:
+
+    pieces only                       it is still being uploaded, and counts as absent
+    `message`                         there is a copy
+    `message` with empty `columns`    this node has taken it over; the row stays until the owner has the report
+    `taken` only                      another node has taken it over, and this one is a witness
+
+Each batch of changes is one transaction, which is on disk when `apply_part` returns its number. Methods block, must be
+called on one thread at a time, and raise sqlite3.Error or OSError. Any thread may read `state`, which is always
+committed.
 """
 
 from __future__ import annotations
@@ -57,15 +67,16 @@ SUFFIX = ".copies"
 DAMAGED_SUFFIX = ".damaged"
 """Takes the place of `SUFFIX` when a damaged file is set aside."""
 STEP_COUNT = 250
-"""The most messages that a takeover moves in one batch, which is one transaction of this node's queue."""
+"""The most messages in one batch of a takeover. It is one transaction of this node's queue, for which new mail waits.
+"""
 STEP_BYTES = 8 * 1024 * 1024
 """A batch of a takeover also ends after this much mail data, because a batch is held in memory."""
 LOG_BYTES_KEPT = 8 * 1024 * 1024
-"""The write-ahead log is cut to this size after a large transaction."""
+"""The write-ahead log is cut to this size after a large transaction. SQLite would otherwise keep its space."""
 SHRINK_RETRY_S = 30.0
-"""The pause after the file could not be made smaller. It is short, because the cause may be the copies' own size."""
+"""The pause after the file could not be made smaller. It is short, because the disk may be full of these copies."""
 BRANCHES_MAX = 4
-"""The most diverging histories of one queue that are remembered. Each restore from a backup can start a new one."""
+"""The most diverging lineages of one queue that are remembered. Each restore from a backup can start a new one."""
 
 _STORED_KEYS = {
     "position": "mark",
@@ -90,32 +101,29 @@ class KeptState:
     owner: NodeId
     owner_name: str
     synced_session: int = 0
-    """The number of the latest session in which the owner finished copying all its waiting mail; 0 if none."""
+    """The session of the last finished full sync; 0 if none."""
     phase: KeeperState = KeeperState.KEEPING
     position: LineagePosition | None = None
-    """The point in the history of the owner's queue that the copies have reached; None if its release does not say."""
+    """The position in the owner's lineage that the copies have reached; None if its release does not say."""
     full_syncs: tuple[tuple[int, tuple[LineagePosition, ...]], ...] = ()
-    """The latest complete copy for each history of the owner's queue; restoring a backup starts a new history.
-
-    Each item has the number of the session that made the copy, and the owner's list of its starts at that time.
-    """
+    """The session and lineage of the last full sync on each branch. A restore from a backup starts a new branch."""
     members: tuple[NodeId, ...] = ()
     """The ids of the other nodes at the time of the last session, sorted, except those removed by `node forget`."""
     held: bool = False
-    """True if mail from possibly outdated copies was put on hold, and the operator has not dealt with it yet."""
+    """True if the running takeover puts the mail on hold, because the copies may be stale."""
     possible_heirs: tuple[NodeId, ...] = ()
-    """The other nodes that may have taken over mail of the queue, and have not named all of it."""
+    """The other nodes that this one has voted for, and that have not listed all that they took over."""
     heir_name: str = ""
-    """The name of the other node that has last named mail which it took over."""
+    """The name of the other node that has last listed mail which it took over."""
     stale_through: int = 0
-    """The owner has said that the copies up to this session are out of date; 0 if it has not."""
+    """The owner has said that the copies up to this session are stale; 0 if it has not."""
     restored: bool = False
-    """True if this file comes from a backup, and the owner has not sent a whole copy since."""
+    """True if this file comes from a backup, and has had no full sync since."""
 
     def find_synced_session(self, position: LineagePosition | None) -> int:
-        """Return the number of the latest session that made a complete copy of the owner's queue, or 0.
+        """Return the session of the last full sync from a queue that had passed `position`, or 0.
 
-        Only copies count whose history includes the point `position`. That of a queue restored from a backup may not.
+        A full sync from a queue that was restored to an earlier position does not count.
         """
         if position is None or not self.full_syncs:
             return self.synced_session
@@ -162,7 +170,7 @@ class KeptQueue:
             folder / f"{queue_uuid}{SUFFIX}", isolation_level=None, check_same_thread=False
         )
         self._handshake: pb.Opening | None = None
-        """The request that began the current session. Only that session may change the copies."""
+        """The handshake of the current session. Only that session may change the copies."""
         log = WriteAheadLog(self._connection, CheckpointLock())
         self._shrinker = Shrinker(self._connection, log, folder, retry_s=SHRINK_RETRY_S)
         try:
@@ -170,12 +178,13 @@ class KeptQueue:
                 self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
             self._connection.execute("PRAGMA journal_mode = WAL")
             self._connection.execute(f"PRAGMA journal_size_limit = {LOG_BYTES_KEPT}")
-            self._connection.execute("PRAGMA secure_delete = FAST")  # or deleting a copy would need its size in the log
+            # A full secure delete would write as much to the write-ahead log as it deletes.
+            self._connection.execute("PRAGMA secure_delete = FAST")
             self._connection.execute("PRAGMA synchronous = FULL")
             self._connection.executescript(f"BEGIN; {SCHEMA}; COMMIT")
             self.state = self._load()
-            self.written_session = self._read_latest()
-            """The number of the latest session that stored a copy, even if it did not copy all waiting mail."""
+            self.written_session = self._read_written_session()
+            """The latest session that has stored a copy, even if its full sync is unfinished."""
         except BaseException:
             self._connection.close()
             raise
@@ -185,24 +194,23 @@ class KeptQueue:
         row = self._connection.execute("SELECT * FROM state").fetchone()
         if row is None:
             return KeptState(NodeId(""), "")
-        owner, name, session, stored_phase, *_ = row
+        owner, name, synced_session, stored_phase, *_ = row
         phase = KeeperState(stored_phase)
-        # Early 0.1.0 builds stayed in TAKEN after an empty takeover.
+        # Early 0.1.0 builds stayed in EMPTY after an empty takeover.
         if phase is KeeperState.EMPTY and self.count_copies():
             phase = KeeperState.KEEPING
         facts = {key: json.loads(value) for key, value in self._connection.execute("SELECT * FROM fact")}
         position = LineagePosition(*facts["mark"]) if facts.get("mark") else None
         full_syncs = tuple(
-            (number, tuple(LineagePosition(*item) for item in marks)) for number, marks in facts.get("wholes", ())
+            (session, tuple(LineagePosition(*item) for item in lineage)) for session, lineage in facts.get("wholes", ())
         )
         members = tuple(facts.get("members", [owner]))
-        state = KeptState(
-            owner, name, session, phase, position, full_syncs, members, possible_heirs=tuple(facts.get("heirs", ()))
-        )
+        heirs = tuple(facts.get("heirs", ()))
+        state = KeptState(owner, name, synced_session, phase, position, full_syncs, members, possible_heirs=heirs)
         plain = ("held", "heir_name", "stale_through", "restored")
         return replace(state, **{name: facts[_STORED_KEYS[name]] for name in plain if _STORED_KEYS[name] in facts})
 
-    def _read_latest(self) -> int:
+    def _read_written_session(self) -> int:
         (latest,) = self._connection.execute("SELECT max(session) FROM message").fetchone()
         return max(latest or 0, self.state.synced_session)
 
@@ -211,39 +219,39 @@ class KeptQueue:
         return int(self._connection.execute(_COUNT_COPIES).fetchone()[0])
 
     def read_taken(self, *, include_others: bool = True) -> dict[str, int]:
-        """Return the messages that this node, or others, have taken over and whose owner has not acknowledged that.
+        """Return the adoptions, by queue id, of the messages that were taken over and not yet reported to the owner.
 
-        The result maps each queue id to the number of times that the message has been taken over.
+        These are this node's own takeovers, and with `include_others` also those that it has recorded as a witness.
         """
         query = "SELECT queue_id, coalesce(adoptions, 1) FROM message LEFT JOIN taken USING (queue_id)"
-        own = dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
-        return own | dict(self._connection.execute("SELECT * FROM taken")) if include_others else own
+        taken = dict(self._connection.execute(f"{query} WHERE columns = '' ORDER BY queue_id"))
+        if include_others:
+            taken.update(self._connection.execute("SELECT * FROM taken"))
+        return taken
 
     def has_takeover_records(self) -> bool:
         """Return True if `read_taken` would return any message."""
         return bool(self._connection.execute("SELECT 1 FROM taken").fetchone() or self.count_own_takeovers())
 
     def count_own_takeovers(self) -> int:
-        """Count the messages that this node has taken over and whose owner has not yet acknowledged that."""
+        """Count the messages that this node has taken over, and not yet reported to the owner."""
         return int(self._connection.execute("SELECT count(*) FROM message WHERE columns = ''").fetchone()[0])
 
     # -- sessions ------------------------------------------------------------------------------------------------------
 
     def is_ahead_of(self, opening: pb.Opening) -> bool:
         """Return True if the owner's queue is older than these copies, because it was restored from a backup."""
+        if opening.session <= self.written_session:
+            return True
         position = self.state.position
         lineage = decode_lineage(opening.lineage)
-        return opening.session <= self.written_session or bool(
-            position and lineage and not descends_from(lineage, position)
-        )
+        return bool(position and lineage and not descends_from(lineage, position))
 
     def open_session(self, owner: NodeId, opening: pb.Opening) -> dict[str, int]:
-        """Begin a session in which `owner` sends changes to the copies.
-
-        Returns the messages that this node has taken over from it, as a map from queue id to number of takeovers.
-        """
+        """Begin a session in which `owner` sends changes to the copies. Returns the same as `read_taken`."""
         self.end_session()
         state = self._compute_next_state(Event.SESSION_OPENED)
+        # A restored owner repeats session numbers. An old full sync must not pass for that of this session.
         session = state.synced_session if state.synced_session < opening.session else 0
         members = tuple(sorted({*state.members, owner}))
         with self._transaction(
@@ -252,7 +260,7 @@ class KeptQueue:
             taken = self.read_taken()
             for table in _CONTENT:  # the last session may have ended in the middle of a large message
                 self._connection.execute(f"DELETE FROM {table} WHERE queue_id NOT IN (SELECT queue_id FROM message)")
-        self.written_session = self._read_latest()
+        self.written_session = self._read_written_session()
         self._handshake = opening
         return taken
 
@@ -267,11 +275,11 @@ class KeptQueue:
         try:
             if not self._connection.in_transaction:
                 self._connection.execute("BEGIN IMMEDIATE")
-            if part.taken_noted:
+            if part.taken_noted:  # the owner has applied the takeover report
                 self._connection.execute("DELETE FROM message WHERE columns = ''")
                 self._connection.execute("DELETE FROM taken")
                 self._commit(replace(self.state, heir_name=""))
-                self.written_session = self._read_latest()
+                self.written_session = self._read_written_session()
             else:
                 self._add_changes(opening, part)
         except BaseException:
@@ -289,7 +297,7 @@ class KeptQueue:
         self._replace("delivery", [(item.queue_id, item.copy, item.columns) for item in part.deliveries])
         self._replace("history", [(item.queue_id, item.notes) for item in part.histories])
         self._delete(part.ended)
-        if part.whole:
+        if part.whole:  # the end of the full sync
             state = self._finish_sync(opening)
         elif state.synced_session != session:
             self._replace("ended", [(queue_id, session) for queue_id in part.ended])
@@ -299,13 +307,13 @@ class KeptQueue:
             self.written_session = session
 
     def _finish_sync(self, opening: pb.Opening) -> KeptState:
-        """Delete the copies from earlier sessions, now that this one has copied all mail. Return the new state."""
+        """Delete the copies from earlier sessions, now that the full sync has ended. Return the new state."""
         session = opening.session
         old = self._connection.execute("SELECT queue_id FROM message WHERE session != ?", (session,)).fetchall()
         self._delete([queue_id for (queue_id,) in old])
         self._connection.execute("DELETE FROM ended")
         lineage = decode_lineage(opening.lineage)
-        branches = [(number, marks) for number, marks in self.state.full_syncs if not descends_from(lineage, marks[-1])]
+        branches = [(number, other) for number, other in self.state.full_syncs if not descends_from(lineage, other[-1])]
         full_syncs = (*branches, (session, lineage))[-BRANCHES_MAX:] if lineage else ()
         return replace(self.state, synced_session=session, full_syncs=full_syncs, stale_through=0, restored=False)
 
@@ -325,21 +333,29 @@ class KeptQueue:
                 pass
 
     def record_as_witness(self, caller: NodeId, news: pb.Question, owner_name: str, caller_name: str) -> None:
-        """Record that the owner works without a keeper, that `caller` may take over its mail, or what it has taken."""
+        """Record a stale notice, a vote for `caller`, or a page of what `caller` has taken over.
+
+        This ends the owner's session if that is in the middle of a transaction, and also if the page has ids: the
+        owner reads them only when it opens a session.
+        """
         state = self.state
-        heirs = {*self.state.possible_heirs, caller}
-        if not state.owner:
+        if not state.owner:  # the file is new, and this node is only a witness
             owner = NodeId(news.owner)
             state = KeptState(owner, owner_name, phase=KeeperState.EMPTY, members=(owner,))
+        heirs = set(self.state.possible_heirs)
         if news.outdated:
             state = replace(state, stale_through=news.outdated)
+        elif news.complete:  # this node can now report all of the caller's takeover itself
+            state = replace(state, possible_heirs=tuple(sorted(heirs - {caller})))
         else:
-            state = replace(state, possible_heirs=tuple(sorted(heirs - {caller} if news.complete else heirs)))
-        if state == self.state and not news.record:
+            state = replace(state, possible_heirs=tuple(sorted(heirs | {caller})))
+        if news.record:
+            state = replace(state, heir_name=caller_name)
+        elif state == self.state:
             return
-        if news.record or self._connection.in_transaction:  # the owner reads the record when it begins a session
+        if news.record or self._connection.in_transaction:
             self.end_session()
-        with self._transaction(replace(state, heir_name=caller_name) if news.record else state):
+        with self._transaction(state):
             self._replace("taken", sorted(news.record.items()))
 
     # -- taking over ---------------------------------------------------------------------------------------------------
@@ -406,10 +422,11 @@ class KeptQueue:
     def find_newer(self, sessions: Mapping[str, int], position: LineagePosition | None) -> list[str]:
         """Return the ids of the messages for which this file is more recent than another keeper's copies.
 
-        `sessions` maps each queue id to the session in which the other keeper got its copy. `position` is the last
-        point in the history of the owner's queue that the other keeper has seen.
+        `sessions` maps each queue id to the session in which the other keeper got its copy. `position` is the last one
+        in the owner's lineage that the other keeper has seen. A session that is in the middle of a transaction is
+        ended.
         """
-        if self._connection.in_transaction:  # the other keeper must not rely on a group that may never be complete
+        if self._connection.in_transaction:  # the other keeper must not rely on a batch that may never be complete
             self.end_session()
         known: dict[str, int] = {}
         for table in ("message", "ended"):
@@ -534,7 +551,8 @@ def count_kept_messages(folder: Path) -> int:
 
 def is_damage(error: BaseException) -> bool:
     """Return True if an error means that the file is damaged, so that trying again cannot help."""
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+    primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the higher bits are SQLite's extended code
+    return primary_code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 def set_aside(folder: Path, queue_uuid: str) -> None:

@@ -1,4 +1,7 @@
-"""Encodes the changes of a queue as size-limited gRPC messages (parts) for the node that keeps its second copies."""
+"""Encodes a batch of changes as gRPC messages (`pb.Part`) of limited size, for the keeper.
+
+A *part* is one frame of a session's stream. A *piece* is a chunk of one message's mail data within a part.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from smtp_edge.features.copies.capture import CopiedMessage, LineagePosition, Qu
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 PART_BYTES = 1024 * 1024
-"""The size of a piece of mail data. Pieces replace those of an earlier copy one by one, so all releases must agree."""
+"""The size of a piece, and about that of a part.
+
+Pieces replace those of an earlier copy one by one, so all releases must agree on it.
+"""
 
 
 async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncIterator[pb.Part]:
@@ -57,18 +63,18 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
 
 
 def encode_position(position: LineagePosition | None) -> pb.Mark:
-    """Convert a point in the history of a queue to protobuf. None becomes a message whose `start` is 0."""
+    """Convert a position to protobuf. None becomes a message whose `start` is 0."""
     return pb.Mark(start=position.start_id, stored=position.stored_count) if position is not None else pb.Mark()
 
 
-def decode_position(position: pb.Mark) -> LineagePosition | None:
-    """Convert a point in a queue's history from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
-    return LineagePosition(position.start, position.stored) if position.start else None
+def decode_position(mark: pb.Mark) -> LineagePosition | None:
+    """Convert a position from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
+    return LineagePosition(mark.start, mark.stored) if mark.start else None
 
 
 def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[LineagePosition, ...]:
-    """Convert the history of a queue, which has one item for each start of its node, from protobuf."""
-    return tuple(LineagePosition(position.start, position.stored) for position in marks)
+    """Convert a lineage from protobuf."""
+    return tuple(LineagePosition(mark.start, mark.stored) for mark in marks)
 
 
 async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:

@@ -18,11 +18,11 @@ FILE = "copies"
 class CopiesRecord:
     """What a node saves beside its queue about the second copies of its mail: mainly which nodes may have some.
 
-    It is saved before another node gets its first copy.
+    It is saved before another node gets its first copy. The names of the fields are the keys in the file.
     """
 
     queue: str = field(default_factory=lambda: uuid.uuid4().hex)
-    """A random id of the queue. It changes when the disk is replaced, which tells the keeper to take over the mail."""
+    """The queue UUID. It changes when the disk is replaced, which tells the keeper to take over the mail."""
     session: int = 0
     """How many replication sessions this node has opened. Copies from a later session are newer."""
     keepers: Sequence[NodeId] = ()

@@ -40,7 +40,7 @@ from smtp_edge.features.copies.store import CopiedStore
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 ReconcileRestored = Callable[[Sequence[Recalled], Container[str]], Awaitable[Set[Key]]]
-"""Ends or holds the mail that memos show to be restored, except the given messages, and returns what it has changed."""
+"""Ends or holds the mail that memos show to come from a backup, except the given messages. Returns what it changed."""
 
 
 class SecondCopies:
@@ -91,7 +91,7 @@ class SecondCopies:
             )
         self._tasks = BackgroundTasks()
         self._handover = asyncio.Lock()
-        """Serializes taking over and giving up messages.
+        """Serializes taking over messages and dropping those that others have taken over.
 
         A message that comes back to this node must not be added before its earlier delivery attempts are abandoned.
         """
@@ -126,7 +126,7 @@ class SecondCopies:
                 self._tasks.start("copies.witnesses", self.feed.collect_log_ids)
 
     async def stop(self) -> None:
-        """Let the keeper of this node confirm the last changes, and stop the background tasks."""
+        """Let the keeper of this node acknowledge the last changes, and stop the background tasks."""
         if self.feed is not None:
             await self.feed.flush()
         await self._tasks.stop()
@@ -160,7 +160,7 @@ class SecondCopies:
         return self._settings().copies_takeover == "alone"
 
     def answer_as_owner(self, keeper: NodeId, question: pb.Question) -> pb.Answer:
-        """Tell the node `keeper` which queue this node has now, and whether the copies at `keeper` are needed."""
+        """Answer a status request of `keeper`. This may make the older mail wait for that keeper's report."""
         if self.feed is not None:
             return self.feed.answer_as_owner(keeper, question)
         return pb.Answer(own_queue=self._record.queue if self._record is not None else "")

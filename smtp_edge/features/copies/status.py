@@ -7,7 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class CopiesStatus:
-    """Which node has second copies of this node's mail, and whose copies this node has. Nodes are given by name."""
+    """Which node has second copies of this node's mail, and whose copies this node has. Nodes are given by name.
+
+    The fields have the names of those in the admin API.
+    """
 
     wanted: bool = False
     """True if the waiting mail of this node should have a second copy."""

@@ -5,7 +5,7 @@ with the last piece. The keeper has a copy only from then on, because it ignores
 changes keep their order. That includes later changes of the message's deliveries, of which the keeper may have a copy
 from an earlier session.
 
-Each batch has two shares of about one piece. The first goes to the messages that it can complete. The second goes in
+Each batch has two budgets of `PART_BYTES`. The first goes to the messages that it can complete. The second goes in
 turns to the oldest uploads and to those for which a client waits, so that neither kind can starve the other.
 """
 
@@ -18,7 +18,7 @@ from smtp_edge.features.copies import parts
 from smtp_edge.features.copies.capture import CopiedMessage, QueueChanges
 
 COUNT_MAX = 1000
-"""With more uploads than this, takeovers and the copying of waiting mail pause."""
+"""With more uploads than this, takeovers and the full sync pause. Planning a batch sorts all uploads."""
 MEMORY_BYTES_MAX = 8 * 1024 * 1024
 """They also pause while the uploads hold more mail data than this in memory. Spool files do not count."""
 
@@ -32,7 +32,7 @@ class _Upload:
     notes: str = ""
     sent_pieces: int = 0
     is_done: bool = False
-    """True if the batch that is not confirmed yet completes or ends the message."""
+    """True if the batch that is not acknowledged yet completes or ends the message."""
     waiters: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
@@ -41,11 +41,12 @@ class _Upload:
 
 
 class Uploads:
-    """The messages that are on their way to the keeper, oldest first. At most one batch may be unconfirmed."""
+    """The messages that are on their way to the keeper, oldest first. At most one batch may be unacknowledged."""
 
     def __init__(self) -> None:
         self._uploads: dict[str, _Upload] = {}
         self._prefers_awaited = False
+        """Alternates with each batch: True if its second budget goes to uploads for which a client waits."""
 
     @property
     def queue_ids(self) -> Set[str]:
@@ -69,19 +70,7 @@ class Uploads:
         if changes.ends_sync:  # the keeper then deletes the copies of earlier sessions, with all pieces of the same ids
             for upload in self._uploads.values():
                 upload.sent_pieces = 0
-
-        def is_background(upload: _Upload) -> bool:
-            return not upload.waiters and upload.message.queue_id not in awaited
-
-        messages = _complete_small(
-            sorted(self._list_open(), key=lambda item: (is_background(item), item.remaining_bytes))
-        )
-        self._prefers_awaited = not self._prefers_awaited
-        if not changes.ends_sync:
-            oldest_first = self._list_open()
-            messages += _take_next_pieces(
-                sorted(oldest_first, key=is_background) if self._prefers_awaited else oldest_first
-            )
+        messages = self._take_pieces(awaited, ends_sync=changes.ends_sync)
         finished_rows = _list_rows(self._uploads[message.queue_id] for message in messages if message.end_piece is None)
         complete = {message.queue_id for message in finished_rows.messages}
         return replace(
@@ -134,12 +123,28 @@ class Uploads:
         for queue_id in self._uploads.keys() & changes.ended:
             self._uploads[queue_id].is_done = True
 
+    def _take_pieces(self, awaited: Container[str], *, ends_sync: bool) -> list[CopiedMessage]:
+        """Spend the two budgets of a batch, and record the chosen pieces as sent."""
+
+        def is_background(upload: _Upload) -> bool:
+            return not upload.waiters and upload.message.queue_id not in awaited
+
+        smallest_first = sorted(self._list_open(), key=lambda item: (is_background(item), item.remaining_bytes))
+        messages = _complete_small(smallest_first)
+        self._prefers_awaited = not self._prefers_awaited
+        if not ends_sync:
+            still_open = self._list_open()  # the oldest first, without those that were just completed
+            if self._prefers_awaited:
+                still_open.sort(key=is_background)
+            messages += _take_next_pieces(still_open)
+        return messages
+
     def _list_open(self) -> list[_Upload]:
         return [upload for upload in self._uploads.values() if not upload.is_done]
 
 
 def _complete_small(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
-    """Complete those uploads whose remaining data fits into one share, and return that data."""
+    """Complete those uploads whose remaining data fits into one budget, and return that data."""
     messages = []
     room_bytes = parts.PART_BYTES
     for upload in uploads:
@@ -150,7 +155,7 @@ def _complete_small(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
 
 
 def _take_next_pieces(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
-    """Return the next piece of each upload, for as long as they fit into one share."""
+    """Return the next piece of each upload, for as long as they fit into one budget."""
     messages = []
     room_bytes = parts.PART_BYTES
     for upload in uploads:

@@ -1,7 +1,7 @@
 """Counts the votes on whether a node is dead. This module does no I/O.
 
 Each machine has one vote, however many workers it has, because workers share the fate of their machine. A machine
-votes against a node if its workers miss that node. Since they reach each other, they all miss it or none does. The
+votes against a node if its workers see that node as dead. They reach each other, so they all do or none does. The
 node's own machine never votes against it, and a machine whose workers were all stopped in an orderly way has no vote.
 
 One rule follows from that: a keeper may take over if a majority votes against the owner, and the owner may send for as
@@ -39,7 +39,7 @@ class _VoterMap:
         return self.find_voters(nodes) - self.find_voters([except_node])
 
     def list_ack_times(self, membership: MembershipView) -> list[float]:
-        """Return when each other voter has last heard from this node, the latest first."""
+        """Return for each other voter the time of the last hello that it has acknowledged, the latest first."""
         heard_at: dict[str, float] = {}
         for node, at in membership.heard_at.items():
             for voter in self.find_voters([node]):
@@ -47,8 +47,13 @@ class _VoterMap:
         return sorted(heard_at.values(), reverse=True)
 
     def find_quorum_ack_time(self, membership: MembershipView) -> float:
-        """Return when half of all voters, with this node's own, have last heard from it."""
-        needed = len(self.find_voters(_list_running(membership))) // 2
+        """Return the latest time at which at least half of all voters had heard from this node, counting its own.
+
+        That takes no other voter of 2 in all, one of 3 or 4, and two of 5 or 6. The result is infinite if none is
+        needed, and minus infinity if too few are reachable.
+        """
+        other_voters = self.find_voters(_list_running(membership))
+        needed = len(other_voters) // 2
         if not needed:
             return math.inf
         times = self.list_ack_times(membership)
@@ -61,6 +66,7 @@ class Electorate:
 
     machines: _VoterMap = field(default_factory=_VoterMap)
     counts_workers: bool = False
+    """True while a member runs 0.5.0 or earlier, so that the votes are also counted by worker."""
 
     @classmethod
     def of(cls, membership: MembershipView) -> Self:
@@ -73,34 +79,37 @@ class Electorate:
     def has_majority(
         self, owner: NodeId, sees_dead: Mapping[NodeId, bool], membership: MembershipView, expired: Set[NodeId]
     ) -> bool:
-        """Return True if a majority votes against `owner`, whom this node misses.
+        """Return True if a majority votes against `owner`. This node does, and `sees_dead` has the other votes.
 
-        `sees_dead` has the answers of other nodes. `expired` are members that count although gossip has forgotten them.
+        `expired` are members that still count although their records in gossip have expired.
         """
         members = _list_running(membership) | expired
         sees_alive = [node for node, is_dead in sees_dead.items() if not is_dead]
         for voter_map in self._voter_maps:
             against = voter_map.find_third_voters(sees_dead, owner) - voter_map.find_voters(sees_alive)
-            if 2 * (1 + len(against)) <= 1 + len(voter_map.find_voters(members)):
+            against_count = len(against) + 1  # both counts include this node's own voter
+            voters_count = len(voter_map.find_voters(members)) + 1
+            if 2 * against_count <= voters_count:
                 return False
         return True
 
     def find_quorum_ack_time(self, membership: MembershipView) -> float:
-        """Return the latest time at which too many voters have heard from this node to leave a majority against it.
+        """Return the latest time at which so many voters had heard from this node that the rest were no majority.
 
-        It is infinite if there can be no such majority.
+        The result is infinite if there can be no majority against this node.
         """
         return min(voter_map.find_quorum_ack_time(membership) for voter_map in self._voter_maps)
 
     def find_any_ack_time(self, membership: MembershipView) -> float:
-        """Return when any other machine has last heard from this node. It is infinite if none is reachable."""
+        """Return the latest time at which another machine had heard from this node; infinite if none is reachable."""
         return max(self.machines.list_ack_times(membership), default=math.inf)
 
     def rules_out(self, keeper: NodeId, no_record: Set[NodeId], others: Set[NodeId]) -> bool:
-        """Return True if `keeper` has had no majority against this node, since the `no_record` nodes know of none.
+        """Return True if `keeper` cannot have had a majority against this node.
 
-        That is so if more witnesses deny it than are silent. Any one worker may have given its machine's vote, so a
-        machine is silent until all its workers have answered.
+        `no_record` are those of the `others` that have no record of a vote for the keeper. They must make up more third
+        voters than the rest. Any one worker may have given its machine's vote, so a machine counts only if all its
+        workers are in `no_record`.
         """
         for voter_map in self._voter_maps:
             silent = voter_map.find_third_voters(others - no_record, keeper)
@@ -124,7 +133,7 @@ def list_scaled_down(membership: MembershipView) -> set[NodeId]:
 
 
 def list_other_members(membership: MembershipView) -> set[NodeId]:
-    """Return the other members whose answer can be waited for."""
+    """Return the other members, reachable or not, except the workers that have stopped for good."""
     return {*membership.heard_at, *membership.away_s} - list_scaled_down(membership)
 
 

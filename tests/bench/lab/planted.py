@@ -110,7 +110,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     # A keeper does not notice that the owner's queue is a restored backup.
     "restore_drops_copies": [
         Patch(states.descends_from, "return any(", "return True or any("),
-        Patch(KeptQueue.is_ahead_of, "opening.session <= self.written_session or ", ""),
+        Patch(KeptQueue.is_ahead_of, "opening.session <= self.written_session", "False"),
     ],
     # -- syncs
     "queue_is_not_synced": [Patch(SQLiteStore._connect, "synchronous = FULL", "synchronous = NORMAL")],
@@ -147,7 +147,7 @@ BUGS: dict[str, Sequence[Patch]] = {
     "full_memo_ends_the_rest": [Patch(QueueMemo.find_left, "queue_id > self.waiting.last_id", "False")],
     # -- second batches
     "one_page_is_copied": [Patch(Feed._run_full_sync, "while after:", "while False:")],
-    "one_step_is_taken_over": [Patch(Keeper._take_over, "after = messages[-1].queue_id", 'after = "~"')],
+    "one_step_is_taken_over": [Patch(Keeper._adopt_batches, "after = messages[-1].queue_id", 'after = "~"')],
     "one_page_of_takeovers_is_told": [Patch(Keeper._report_taken, "len(taken), IDS_MAX)", "len(taken), 10**6)")],
     "one_step_is_given_up": [Patch(SecondCopies._drop_taken, "len(items), STEP_COUNT_MAX)", "len(items), 10**6)")],
     "one_step_of_an_export_leaves": [

@@ -42,9 +42,9 @@ class Course:
         votes = dict.fromkeys(self.agreed, Vote(sees_dead=True))
         return decide_takeover(facts, votes, membership, alone=False) is TakeoverVerdict.TAKE_OVER
 
-    def sends_older_mail(self, *, compares_pasts: bool = True) -> bool:
+    def sends_older_mail(self, *, compares_log_ids: bool = True) -> bool:
         """Return True if the owner sends its older mail without having given it up or held it."""
-        owner = Owner([KEEPER], HOLD_S, 0, dict.fromkeys(self.others, "before") if compares_pasts else None)
+        owner = Owner([KEEPER], HOLD_S, 0, dict.fromkeys(self.others, "before") if compares_log_ids else None)
         owner.update_lease(math.inf, 0, self.others)
         for node in sorted(self.others - self.absent):
             knows = node not in self.lost and (self.is_taken if node == KEEPER else node in self.agreed)
@@ -81,5 +81,5 @@ def test_without_a_takeover_the_fault_of_one_relay_stops_no_mail(relays_count: i
     assert all(course.sends_older_mail() for course in quiet if len(course.lost | course.absent) <= 1)
 
 
-def test_the_search_finds_duplicates_if_relays_without_a_past_are_believed() -> None:
-    assert any(course.is_taken and course.sends_older_mail(compares_pasts=False) for course in list_courses(3))
+def test_the_search_finds_duplicates_if_relays_without_a_log_id_are_believed() -> None:
+    assert any(course.is_taken and course.sends_older_mail(compares_log_ids=False) for course in list_courses(3))

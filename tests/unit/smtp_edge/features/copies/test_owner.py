@@ -8,22 +8,29 @@ import pytest
 
 from gossip.linkstate import NodeId
 from smtp_edge.features.copies.capture import CopiedMessage, QueueChanges
-from smtp_edge.features.copies.owner import ACK_GRACE_S, SLOWEST_BYTES_PER_S, UNACKED_ENDS_MAX, Owner
+from smtp_edge.features.copies.owner import (
+    ACK_GRACE_S,
+    SLOWEST_BYTES_PER_S,
+    UNACKED_ENDS_MAX,
+    Owner,
+    Ownership,
+    ReportState,
+)
 from smtp_edge.features.copies.states import KeeperPenalty, OwnerState
 
 B, C, D = (NodeId(name) for name in "BCD")
 HOLD_S = 30
-PASTS = {B: "old", C: "old", D: "old"}
+LOG_IDS = {B: "old", C: "old", D: "old"}
 
 
 def build_waiting(others: str = "BC") -> Owner:
     """Return an owner that has started at the time 0, is in touch with the cluster, and waits for its keeper B."""
-    owner = Owner([B], HOLD_S, 0, PASTS)
+    owner = Owner([B], HOLD_S, 0, LOG_IDS)
     owner.update_lease(math.inf, 0, set(map(NodeId, others)))
     return owner
 
 
-def build_sure() -> Owner:
+def build_certain() -> Owner:
     """Return an owner that has a session with its keeper B, which has taken nothing over."""
     owner = build_waiting()
     owner.note_report(B, 0)
@@ -39,7 +46,7 @@ def end(count: int) -> QueueChanges:
 
 
 def test_sending_pauses_while_the_keeper_does_not_learn_what_has_ended() -> None:
-    owner = build_sure()
+    owner = build_certain()
     owner.add(QueueChanges())
     owner.add(end(UNACKED_ENDS_MAX - 1))
     assert owner.may_send(10)
@@ -51,8 +58,29 @@ def test_sending_pauses_while_the_keeper_does_not_learn_what_has_ended() -> None
     assert owner.may_send(30)
 
 
-def test_nothing_is_sent_during_a_survey() -> None:
-    owner = build_sure()
+def test_an_owner_that_loses_its_lease_goes_through_each_state_of_a_recovery() -> None:
+    owner = build_certain()
+
+    def find_states(now: float) -> tuple[Ownership, ReportState]:
+        return owner.find_ownership(now), owner.find_report_state(B, now)
+
+    owner.update_lease(1, 1, {B, C})
+    assert find_states(1) == (Ownership.LEASE_EXPIRED, ReportState.UNTIMED)
+    owner.update_lease(math.inf, 2, {B, C})
+    assert find_states(2) == (Ownership.POLLING, ReportState.AWAITED)
+    owner.is_polling = False
+    assert find_states(2 + HOLD_S) == (Ownership.NEW_MAIL_ONLY, ReportState.OVERDUE)
+    owner.note_poll_reply(C, [B], 40, "old")
+    owner.note_poll_reply(B, [], 40, "new")
+    owner.note_report(B, 40)
+    owner.is_polling = False
+    assert find_states(40) == (Ownership.MUST_HOLD, ReportState.NOT_OWED)
+    owner.note_held(B)
+    assert find_states(40) == (Ownership.CERTAIN, ReportState.NOT_OWED)
+
+
+def test_nothing_is_sent_during_a_poll() -> None:
+    owner = build_certain()
     assert not owner.is_recovering()
     owner.is_polling = True
     owner.note_new("new")
@@ -61,17 +89,17 @@ def test_nothing_is_sent_during_a_survey() -> None:
 
 
 def test_nothing_is_sent_once_a_keeper_may_be_taking_over() -> None:
-    owner = build_sure()
+    owner = build_certain()
     owner.update_lease(5, 1, {B, C})
     assert [owner.may_send(now) for now in (4.9, 5, 6)] == [True, False, False]
 
 
-@pytest.mark.parametrize("was_surveying", [True, False])
-def test_an_owner_without_keepers_has_nobody_to_fear(was_surveying: bool) -> None:
+@pytest.mark.parametrize("was_polling", [True, False])
+def test_an_owner_without_keepers_has_nobody_to_fear(was_polling: bool) -> None:
     owner = Owner([], HOLD_S, 0)
-    owner.is_polling = was_surveying
+    owner.is_polling = was_polling
     owner.update_lease(1, 5, {B, C})
-    assert (owner.is_lease_expired(5), owner.has_held_lease_since(0), owner.is_polling) == (False, True, was_surveying)
+    assert (owner.is_lease_expired(5), owner.has_held_lease_since(0), owner.is_polling) == (False, True, was_polling)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +110,7 @@ def test_an_owner_without_keepers_has_nobody_to_fear(was_surveying: bool) -> Non
 def test_after_a_loss_of_contact_all_answers_are_needed_again(
     before: float, lease_expiry: float, deadline: float
 ) -> None:
-    owner = build_sure()
+    owner = build_certain()
     owner.update_lease(before, 1, {B, C})
     owner.note_poll_reply(C, [], 1, "old")
     owner.update_lease(lease_expiry, 5, {B, C})
@@ -153,8 +181,8 @@ def test_a_keeper_that_returns_gets_the_whole_time_and_is_not_avoided() -> None:
     assert owner.choose([C, B], lambda _: KeeperPenalty(), 10) == B
 
 
-def test_a_suspect_stays_one_until_it_answers() -> None:
-    owner = build_sure()
+def test_a_required_report_is_owed_until_it_arrives() -> None:
+    owner = build_certain()
     owner.require_report(C)
     owner.require_report(B)
     assert owner.keepers == [B, C]
@@ -166,7 +194,7 @@ def test_a_suspect_stays_one_until_it_answers() -> None:
 
 
 def test_the_present_keeper_is_not_forgotten() -> None:
-    owner = build_sure()
+    owner = build_certain()
     owner.add_keeper(C)
     owner.add_keeper(C)
     assert owner.keepers == [C, B]
@@ -174,18 +202,18 @@ def test_the_present_keeper_is_not_forgotten() -> None:
     assert owner.keepers == [B]
 
 
-# -- relays that have lost their past ----------------------------------------------------------------------------------
+# -- relays that have lost their takeover log --------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("past", "blank"), [("old", set()), ("", set()), ("new", {B}), ("other", {B})])
-def test_a_keeper_is_blank_if_it_names_another_past(past: str, blank: set[NodeId]) -> None:
+@pytest.mark.parametrize(("log_id", "lost_log"), [("old", set()), ("", set()), ("new", {B}), ("other", {B})])
+def test_a_keeper_has_lost_its_log_if_it_names_another_log_id(log_id: str, lost_log: set[NodeId]) -> None:
     owner = build_waiting()
-    owner.note_poll_reply(B, [], 1, past)
-    owner.note_poll_reply(C, [], 1, past)
-    assert (owner.lost_log, owner.is_polling) == (blank, bool(blank))
+    owner.note_poll_reply(B, [], 1, log_id)
+    owner.note_poll_reply(C, [], 1, log_id)
+    assert (owner.lost_log, owner.is_polling) == (lost_log, bool(lost_log))
 
 
-def test_a_keeper_that_is_blank_again_begins_no_second_survey() -> None:
+def test_a_keeper_that_loses_its_log_again_begins_no_second_poll() -> None:
     owner = build_waiting()
     owner.note_lost_log(B, 1)
     owner.is_polling = False
@@ -194,7 +222,7 @@ def test_a_keeper_that_is_blank_again_begins_no_second_survey() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "lost_heirs", "old_may_go", "new_may_go"),
+    ("answers", "unresolvable", "old_may_go", "new_may_go"),
     [
         ({C: ([], "old"), D: ([], "old")}, set(), True, True),
         ({C: ([], "old")}, set(), False, True),
@@ -203,16 +231,16 @@ def test_a_keeper_that_is_blank_again_begins_no_second_survey() -> None:
     ],
     ids=["ruled out", "a witness is silent", "named", "a witness abstains"],
 )
-def test_the_witnesses_decide_about_a_blank_keeper(answers, lost_heirs, old_may_go, new_may_go) -> None:
+def test_the_witnesses_decide_about_a_keeper_with_a_lost_log(answers, unresolvable, old_may_go, new_may_go) -> None:
     owner = build_waiting("BCD")
     owner.note_poll_reply(B, [], 1, "new")
     owner.note_report(B, 1)
     owner.is_polling = False
     assert owner.is_recovering()
     owner.note_new("new")
-    for node, (heirs, past) in answers.items():
-        owner.note_poll_reply(node, heirs, 1, past)
-    assert owner.find_unresolvable() == lost_heirs
+    for node, (heirs, log_id) in answers.items():
+        owner.note_poll_reply(node, heirs, 1, log_id)
+    assert owner.find_unresolvable() == unresolvable
     assert (owner.may_send(2, "old"), owner.may_send(2, "new")) == (old_may_go, new_may_go)
     owner.update_lease(math.inf, 2, {B, C, D})
     assert owner.is_recovering() is not old_may_go
@@ -220,21 +248,21 @@ def test_the_witnesses_decide_about_a_blank_keeper(answers, lost_heirs, old_may_
 
 @pytest.mark.parametrize(("heir", "keeper"), [(B, C), (C, B)])
 def test_copies_at_another_keeper_are_no_reason_to_hold_mail(heir: NodeId, keeper: NodeId) -> None:
-    owner = Owner([heir], HOLD_S, 0, PASTS)
+    owner = Owner([heir], HOLD_S, 0, LOG_IDS)
     owner.note_new("a")
     owner.open_session(keeper)
     assert (owner.needs_no_hold(heir, "a"), owner.needs_no_hold(keeper, "a")) == (True, False)
 
 
-def test_new_mail_is_spared_although_the_keeper_has_a_copy() -> None:
+def test_new_mail_needs_no_hold_although_the_keeper_has_a_copy() -> None:
     owner = build_waiting()
     owner.open_session(B)
     owner.note_new("a")
     assert (owner.needs_no_hold(B, "a"), owner.needs_no_hold(B, "older")) == (True, False)
 
 
-def test_a_keeper_that_is_blank_without_a_new_past_may_have_lost_any_copy() -> None:
-    owner = Owner([B], HOLD_S, 0, PASTS)
+def test_a_keeper_that_has_lost_its_log_but_not_its_log_id_may_have_lost_any_copy() -> None:
+    owner = Owner([B], HOLD_S, 0, LOG_IDS)
     owner.note_poll_reply(B, [], 1, "old")
     owner.note_new("a")
     owner.open_session(B)
@@ -257,7 +285,7 @@ def test_former_keepers_are_released_once_the_present_one_has_all_mail_and_they_
 
 
 def test_a_client_is_answered_when_the_keeper_has_confirmed_its_commit() -> None:
-    owner = build_sure()
+    owner = build_certain()
     kept: list[tuple[str, bool]] = []
     owner.when_acked(lambda result: kept.append(("idle", result)))
     for name in "abc":
@@ -271,7 +299,7 @@ def test_a_client_is_answered_when_the_keeper_has_confirmed_its_commit() -> None
 
 
 def test_a_client_also_waits_for_the_last_piece_of_its_message() -> None:
-    owner = build_sure()
+    owner = build_certain()
     kept: list[bool] = []
     changes = QueueChanges([CopiedMessage("a", "{}", 0, b"", "file", 1536 * 1024)])
     for number in (1, 2):
@@ -296,7 +324,7 @@ def test_a_confirmation_shows_that_the_keeper_had_not_taken_over_when_the_change
 
 
 def test_a_keeper_is_silent_after_five_seconds_and_the_time_for_the_batch() -> None:
-    owner = build_sure()
+    owner = build_certain()
     assert not owner.is_ack_overdue(100)
     for sent_at in (10, 12):
         owner.add(end(1)).sent_at = sent_at
@@ -316,7 +344,7 @@ def test_a_keeper_is_silent_after_five_seconds_and_the_time_for_the_batch() -> N
     [(None, False, 105), (None, True, 110), (97, False, 105), (97, True, 107), (90, True, 105)],
 )
 def test_clients_wait_for_a_new_keeper_only_so_long(sent_at: float | None, is_opening: bool, ends_at: float) -> None:
-    owner = build_sure()
+    owner = build_certain()
     owner.end_session(100)
     if sent_at is None:  # without a change that waits, the time of the loss counts
         owner.degrade_if_overdue(100, is_opening=is_opening)
@@ -330,7 +358,7 @@ def test_clients_wait_for_a_new_keeper_only_so_long(sent_at: float | None, is_op
 
 
 def test_without_a_keeper_clients_learn_that_there_is_no_copy_until_one_is_found() -> None:
-    owner = build_sure()
+    owner = build_certain()
     kept: list[bool] = []
     owner.add(end(UNACKED_ENDS_MAX))
     owner.when_acked(kept.append)
