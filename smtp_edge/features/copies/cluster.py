@@ -19,7 +19,7 @@ from smtpmesh.copies.v1 import copies_pb2 as pb
 from smtpmesh.copies.v1 import copies_pb2_grpc as pb_grpc
 
 CALL_TIMEOUT_S = 2.0
-"""How long to wait for a connection to another node, or for its answer to a single call."""
+"""How long to wait for a connection, or for a single answer. One silent node delays a poll or a vote this long."""
 
 
 class RefusedError(ConnectionError):
@@ -27,18 +27,18 @@ class RefusedError(ConnectionError):
 
 
 class Stream:
-    """The sending end of a session in which a node copies its mail to another. `Keeper.keep` is the receiving end."""
+    """The owner's end of a session. `Keeper.receive_copies` is the other end."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
 
     async def write(self, part: pb.Part) -> None:
-        """Send one gRPC message of the session to the node that keeps the copies. Raises OSError."""
+        """Send one gRPC message of the session to the keeper. Raises OSError."""
         with _translate_errors():
             await self._call.write(part)
 
     async def read(self) -> pb.Receipt:
-        """Wait for the next confirmation from the node that keeps the copies.
+        """Wait for the next ack from the keeper.
 
         Raises OSError, also when that node has ended the session.
         """
@@ -59,7 +59,7 @@ class Connection:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._stub: Any = pb_grpc.CopiesStub(channel)
 
-    def keep(self) -> Stream:
+    def open_stream(self) -> Stream:
         """Start a session in which the other node keeps copies of this node's mail."""
         return Stream(self._stub.Keep())
 
@@ -79,17 +79,21 @@ class Connection:
 class Cluster:
     """Tells which other nodes are reachable, and connects to them. `node_id` is the id of this node.
 
-    `machine` has the ids of all workers of this machine, also of removed ones. They share its disk, so they cannot keep
-    its copies.
+    `local_workers` has the ids of all workers of this machine, also of removed ones. They share its disk, so they
+    cannot keep its copies.
     """
 
-    def __init__(self, node_id: NodeId, gossip: Gossip, machine: Iterable[NodeId]) -> None:
+    def __init__(self, node_id: NodeId, gossip: Gossip, local_workers: Iterable[NodeId]) -> None:
         self.node_id = node_id
         self._gossip = gossip
-        self.machine = sorted({node_id, *machine})
+        self.local_workers = sorted({node_id, *local_workers})
 
-    def standing(self) -> MembershipView:
-        """Return which other nodes are reachable and which are away, according to gossip."""
+    def membership(self) -> MembershipView:
+        """Return which other members are reachable and which are away, according to gossip.
+
+        The keys of its `heard_at` are the reachable members, and each value is the latest time at which that member is
+        known to have heard from this node. `age_s` is this node's uptime.
+        """
         return self._gossip.standing()
 
     def name_of(self, node: NodeId) -> str:
@@ -120,11 +124,11 @@ class Cluster:
         """Return the summaries of its queue that a node has left with this one."""
         return self._gossip.find_memos(node)
 
-    def find_candidates(self, machine: Container[str]) -> list[NodeId]:
-        """Return the other nodes that could keep copies now, except those in `machine`."""
+    def find_candidates(self, local_workers: Container[str]) -> list[NodeId]:
+        """Return the other nodes that could keep copies now, except those in `local_workers`."""
         reachable = self._gossip.standing().heard_at
         willing = (node for node in self._gossip.snapshot().nodes if not (node.info.draining or node.info.overloaded))
-        return [node.node_id for node in willing if node.node_id in reachable and node.node_id not in machine]
+        return [node.node_id for node in willing if node.node_id in reachable and node.node_id not in local_workers]
 
     @asynccontextmanager
     async def connect(self, node: NodeId) -> AsyncIterator[Connection]:

@@ -1,4 +1,7 @@
-"""Encodes the changes of a queue as size-limited gRPC messages (parts) for the node that keeps its second copies."""
+"""Encodes a batch of changes as gRPC messages (`pb.Part`) of limited size, for the keeper.
+
+A *part* is one frame of a session's stream. A *piece* is a chunk of one message's mail data within a part.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,14 @@ import math
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from smtp_edge.features.copies.capture import CopiedMessage, Mark, QueueChanges
+from smtp_edge.features.copies.capture import CopiedMessage, LineagePosition, QueueChanges
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 PART_BYTES = 1024 * 1024
-"""The size of a piece of mail data. Pieces replace those of an earlier copy one by one, so all releases must agree."""
+"""The size of a piece, and about that of a part.
+
+Pieces replace those of an earlier copy one by one, so all releases must agree on it.
+"""
 
 
 async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncIterator[pb.Part]:
@@ -34,12 +40,12 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
         if message.end_piece is None and count * PART_BYTES >= message.size_bytes:
             part.messages.add(queue_id=message.queue_id, columns=message.columns, header_bytes=message.header_bytes)
             size_bytes += len(message.columns)
-    for queue_id, copy, columns in changes.deliveries:
+    for queue_id, delivery_number, columns in changes.deliveries:
         if size_bytes > PART_BYTES:
             yield part
             part = pb.Part()
             size_bytes = 0
-        part.deliveries.add(queue_id=queue_id, copy=copy, columns=columns)
+        part.deliveries.add(queue_id=queue_id, copy=delivery_number, columns=columns)
         size_bytes += len(columns)
     for queue_id, notes in changes.histories:
         if size_bytes > PART_BYTES:
@@ -50,25 +56,25 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
         size_bytes += len(notes)
     part.ended.extend(changes.ended)
     part.number = number
-    part.whole = changes.whole
-    if changes.mark is not None:
-        part.mark.CopyFrom(encode_mark(changes.mark))
+    part.whole = changes.ends_sync
+    if changes.position is not None:
+        part.mark.CopyFrom(encode_position(changes.position))
     yield part
 
 
-def encode_mark(mark: Mark | None) -> pb.Mark:
-    """Convert a point in the history of a queue to protobuf. None becomes a message whose `start` is 0."""
-    return pb.Mark(start=mark.start, stored=mark.stored) if mark is not None else pb.Mark()
+def encode_position(position: LineagePosition | None) -> pb.Mark:
+    """Convert a position to protobuf. None becomes a message whose `start` is 0."""
+    return pb.Mark(start=position.start_id, stored=position.stored_count) if position is not None else pb.Mark()
 
 
-def decode_mark(mark: pb.Mark) -> Mark | None:
-    """Convert a point in a queue's history from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
-    return Mark(mark.start, mark.stored) if mark.start else None
+def decode_position(mark: pb.Mark) -> LineagePosition | None:
+    """Convert a position from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
+    return LineagePosition(mark.start, mark.stored) if mark.start else None
 
 
-def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[Mark, ...]:
-    """Convert the history of a queue, which has one item for each start of its node, from protobuf."""
-    return tuple(Mark(mark.start, mark.stored) for mark in marks)
+def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[LineagePosition, ...]:
+    """Convert a lineage from protobuf."""
+    return tuple(LineagePosition(mark.start, mark.stored) for mark in marks)
 
 
 async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:
