@@ -151,7 +151,7 @@ class LocalNode(Protocol):
     async def adopt(self, state: KeptState, messages: Sequence[KeptMessage], forwarded: Mapping[str, str]) -> None:
         """Add messages that are taken over from another node to this node's queue.
 
-        `received` identifies the deliveries that the other node had already passed on, and that must not be sent
+        `forwarded` identifies the deliveries that the other node had already passed on, and that must not be sent
         again.
         """
 
@@ -245,11 +245,11 @@ class Keeper:
     """
 
     def __init__(
-        self, folder: Path, cluster: Cluster, store: DatabaseStore, heir: LocalNode, problems: Problems, *, name: str
+        self, folder: Path, cluster: Cluster, store: DatabaseStore, local: LocalNode, problems: Problems, *, name: str
     ) -> None:
         self._folder = folder
         self._cluster = cluster
-        self._local = heir
+        self._local = local
         self._problems = problems
         self._name = name
         self._store = store

@@ -454,8 +454,8 @@ class KeptQueue:
     def finish_batch(self, taken: Mapping[str, int], superseded: Sequence[str] = ()) -> None:
         """Record that a batch of copies was moved into this node's queue, and delete their content from this file.
 
-        `taken` maps their queue ids to their numbers of takeovers. The messages in `left` were not moved, because
-        another node has a newer version, and are deleted entirely.
+        `taken` maps their queue ids to their numbers of takeovers. The messages in `superseded` were not moved,
+        because another node has a newer version, and are deleted entirely.
         """
         with self._transaction(self.state):
             self._delete(superseded)
