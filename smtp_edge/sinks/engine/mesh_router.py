@@ -1,7 +1,8 @@
 """Wraps the built-in router as an ordinary `route` sink, which is called after all configured ones.
 
 This sink chooses a next hop from the router's current measurements for every delivery that no earlier sink has routed.
-It has no privileges over a user's sink, which can see the same measurements through `RouteRequest.ranking`.
+A user's sink can see the same measurements through `RouteRequest.ranking`. If no such sink is bound, the dispatcher
+calls `choose` directly, which can route several deliveries at once.
 """
 
 from __future__ import annotations
