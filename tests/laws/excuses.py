@@ -13,7 +13,7 @@ from tests.laws.setups import Habit, Message, Provider, Trouble
 UNEXPLAINED_MOVED_MAX = 100
 LOGIN_PAUSE_S = 60
 TURN_S = 30
-"""At a used-up rate, the mail of a light sender may take this much longer (`docs/priorities.md`)."""
+"""At a used-up rate, the mail of a light sender may take this much longer (`docs/routing.md`)."""
 
 
 class Late(NamedTuple):
