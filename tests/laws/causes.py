@@ -47,7 +47,7 @@ class Known(NamedTuple):
 
     cause: str
     delay_s: float = 0.0
-    """How much later than in the base the message has arrived. It is 0 for a backlog."""
+    """How much later than in the base the message has arrived. It is 0 for an unused rate."""
 
 
 def waits_behind_unanswered_domain(late: Late) -> bool:
@@ -129,7 +129,13 @@ class Record(NamedTuple):
     delay_s: float = 0.0
 
 
-RECORDS: dict[str, Record] = {}
+RECORDS = {
+    "a host leaves a burst for one domain unanswered": Record(pairs=12, delay_s=49),
+    "one host refuses a burst, and the next has a low rate": Record(pairs=3, delay_s=25),
+    "a probe stays in a dead session": Record(pairs=1, delay_s=25),
+    "much of a backlog is refused or unanswered": Record(pairs=2),
+    NEXT_MINUTE: Record(pairs=1, delay_s=60),
+}
 """Lower a record when its cause has become rarer. A change that would raise one has made the router worse."""
 DELAY_MARGIN = 1.5
 """A delay is clearly longer than its record beyond this factor. Any change moves the chances within a run."""

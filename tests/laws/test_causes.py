@@ -9,6 +9,7 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.simulation.ledger import Ledger
 from tests.laws.attempts import Attempt
+from tests.laws.causes import CAUSES, DELAY_MARGIN, NEXT_MINUTE, OF_UNUSED_RATES, RECORDS, Known, list_excesses
 from tests.laws.drawing import Pair
 from tests.laws.laws import LAWS, Comparison, compare, conclude
 from tests.laws.playing import Run
@@ -194,3 +195,19 @@ def test_only_a_few_messages_of_a_backlog_may_slip_into_the_next_hidden_minute(l
     other = write_run(setup, arrivals, turns={"main": [(at, 1) for at in arrivals.values()]})
     verdict = conclude(LAWS["mail"], Pair(setup, setup), compare(LAWS["mail"], base, other, set(messages)), 50, ())
     assert (not verdict.breach, bool(verdict.known)) == (holds, holds)
+
+
+@pytest.mark.parametrize("cause", RECORDS)
+def test_a_cause_may_excuse_its_record_but_no_further_pair_or_clearly_longer_delay(cause):
+    record = RECORDS[cause]
+    longest = Known(cause, DELAY_MARGIN * record.delay_s)
+    known = {f"mail {seed}": [longest, longest] for seed in range(record.pairs)}
+    assert not list(list_excesses(known))
+    (further_pair,) = list_excesses(known | {"node 1": [longest]})
+    assert f"{record.pairs + 1} pairs" in further_pair
+    longer = Known(cause, longest.delay_s + 1)
+    assert any("in mail 0" in line for line in list_excesses(known | {"mail 0": [longer]}))
+
+
+def test_each_known_cause_has_a_record():
+    assert set(RECORDS) == {*CAUSES, *OF_UNUSED_RATES, NEXT_MINUTE}
