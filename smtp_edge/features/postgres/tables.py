@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 from smtp_edge.core.queue.query import Field
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
-from smtp_edge.core.queue.sql.rows import ADDITIONS, BODY_TABLE, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.rows import ADDITIONS, AGE_INDEX, AGE_INDEX_NAME, BODY_TABLE, SCHEMA, SCHEMA_VERSION
 
 SHARED = "_smtpmesh"
 SHARED_TABLES = """
@@ -49,6 +49,15 @@ CREATE TABLE writer (incarnation TEXT PRIMARY KEY, batch BIGINT NOT NULL, proces
 CREATE TABLE queue_version (version BIGINT NOT NULL);
 INSERT INTO queue_version VALUES ({SCHEMA_VERSION})
 """
+ADD_AGE_INDEX = f"""\
+DO $$ BEGIN
+IF to_regclass('{AGE_INDEX_NAME}') IS NULL THEN
+{textwrap.indent(AGE_INDEX.strip(), "    ")};
+END IF;
+EXCEPTION WHEN insufficient_privilege THEN NULL;
+END $$;
+"""
+"""Follows the block of a queue, which sets the search path. The index only saves time, so a node starts without it."""
 Step = tuple[str, str, str]
 """A table, one of its columns, and the statements that run if that column is missing."""
 
@@ -62,7 +71,7 @@ def build_tables(names: Sequence[str]) -> str:
     """Build the SQL that completes the shared tables and those of the queues `names`, inside a transaction."""
     turn = "DO $$ BEGIN PERFORM pg_advisory_xact_lock(hashtext('_smtpmesh.relay')); END $$;\n"  # nodes start together
     shared = _build_block(SHARED, [("takeover", "name", SHARED_TABLES)])
-    return "".join([turn, shared, *(_build_block(name, _list_steps()) for name in names)])
+    return "".join([turn, shared, *(_build_block(name, _list_steps()) + ADD_AGE_INDEX for name in names)])
 
 
 def build_fact_tables(tables: Sequence[str] = FACT_TABLE_NAMES) -> str:

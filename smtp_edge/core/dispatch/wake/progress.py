@@ -24,7 +24,7 @@ from router.waiting import Obstacle
 from smtp_edge.core.queue.entry import Key, QueuedDelivery
 from smtp_edge.core.queue.fair_share import LINES_COUNT, build_lane
 from smtp_edge.core.queue.wait import Wait
-from smtp_edge.core.queue.waking import Lane, LaneStep, LaneTurn, Place
+from smtp_edge.core.queue.waking import Lane, LaneStep, LaneTurn
 from smtp_edge.sinks.engine.blocked import Blocked
 
 GRANT = 50
@@ -35,7 +35,7 @@ GRANT_S = 1.0
 CLOSED_FIRST_S = 10.0
 """The first pause between two grants while mail finds its way closed. It doubles each time."""
 LANES_END = build_lane(LINES_COUNT + 1)
-START: Place = (0, "", 0)
+START: Key = ("", 0)
 CLOSED = frozenset(
     {Obstacle.NO_PATH, Obstacle.SET_ASIDE, Obstacle.SUSPENDED, Obstacle.OVER_QUOTA, Obstacle.NAMED_HOP_DOWN}
 )
@@ -69,7 +69,7 @@ class Progress:
         """For each priority, the numbers among which lanes have yet to be looked up."""
         self._search_count = GRANT
         """How many deliveries of each priority may be woken in lanes that have yet to be looked up."""
-        self._places: dict[Lane, Place] = {}
+        self._places: dict[Lane, Key] = {}
         """The last delivery that was examined in each lane that has more. The first lanes get the next grant."""
         self._credits: dict[Lane, int] = {}
         """How many deliveries each lane may wake, if any, in the order of their turns."""

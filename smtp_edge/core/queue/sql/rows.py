@@ -96,6 +96,12 @@ ALTER TABLE delivery ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0
 They need no new schema version, because releases before 0.2.0 can still use the tables. In PostgreSQL a new version
 would keep nodes of those releases from taking over this node's mail.
 """
+AGE_INDEX_NAME = "delivery_lane_age"
+AGE_INDEX = f"""\
+CREATE INDEX IF NOT EXISTS {AGE_INDEX_NAME} ON delivery (priority, class_id, lane, queue_id, copy, due_at)
+    WHERE state = 'deferred'
+"""
+"""Lets a wake-up find the oldest deferred mail of a lane without sorting the lane. Queues of 0.10.0 lack it."""
 
 
 class DeliveryRow(msgspec.Struct, gc=False):

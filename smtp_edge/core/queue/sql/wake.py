@@ -36,7 +36,7 @@ def wake(
         (wake_up.class_id, *start, limit),
     )
     rows = [DeliveryRow(*columns) for columns in found]
-    keys = [(row.queue_id, row.copy) for row in rows if _is_helped(row, wake_up)]
+    keys = [_find_key(row) for row in rows if _is_helped(row, wake_up)]
     _make_due(connection, keys, at)
     return len(keys), rows[-1] if len(rows) == limit else None
 
@@ -81,10 +81,10 @@ def wake_lanes(
         while examined < len(rows) and len(woken) < turn.count_max:
             row = rows[examined]
             examined += 1
-            if (row.queue_id, row.copy) not in passed and _is_helped(row, wake_up):
-                woken.append((row.queue_id, row.copy))
+            if _find_key(row) not in passed and _is_helped(row, wake_up):
+                woken.append(_find_key(row))
         is_at_end = examined == len(rows) < page_count
-        steps.append(LaneStep(turn.lane, len(woken), None if is_at_end else _find_place(rows[examined - 1])))
+        steps.append(LaneStep(turn.lane, len(woken), None if is_at_end else _find_key(rows[examined - 1])))
         keys += woken
         limit -= max(1, examined)
     _make_due(connection, keys, at)
@@ -92,20 +92,21 @@ def wake_lanes(
 
 
 def _read_lane(connection: Connection, class_id: str, turn: LaneTurn, at: datetime, limit: int) -> list[DeliveryRow]:
-    """Return the next deliveries of a lane that are not due yet, soonest first."""
+    """Return the next deliveries of a lane that are not due yet, oldest first.
+
+    The order of their retries would put the oldest mail last, because that has the longest pauses.
+    """
     priority, number = turn.lane
-    start = max(turn.after, (to_us(at) + 1, "", 0))
     found = connection.execute(
         f"SELECT {DELIVERY_NAMES} FROM delivery WHERE state = '{DEFERRED}' AND priority = ? AND class_id = ?"
-        " AND lane = ? AND (due_at, queue_id, copy) > (?, ?, ?) ORDER BY due_at, queue_id, copy LIMIT ?",
-        (int(priority), class_id, number, *start, limit),
+        " AND lane = ? AND due_at > ? AND (queue_id, copy) > (?, ?) ORDER BY queue_id, copy LIMIT ?",
+        (int(priority), class_id, number, to_us(at), *turn.after, limit),
     )
     return [DeliveryRow(*columns) for columns in found]
 
 
-def _find_place(row: DeliveryRow) -> tuple[int, str, int]:
-    assert row.due_at is not None
-    return row.due_at, row.queue_id, row.copy
+def _find_key(row: DeliveryRow) -> Key:
+    return row.queue_id, row.copy
 
 
 def _make_due(connection: Connection, keys: Sequence[Key], at: datetime) -> None:

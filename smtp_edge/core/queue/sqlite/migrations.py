@@ -1,7 +1,8 @@
-"""Creates the tables of sql/rows.py, or completes those of a release before 0.3.0, in one transaction.
+"""Creates the tables of sql/rows.py, or completes those of an earlier release, in one transaction.
 
 A release refuses a database with a higher schema version than its own. All changes so far are ones that every release
-since 0.1.0 can ignore, and were therefore made without a new version (`ADDITIONS`, `FINDING_TABLES`).
+since 0.1.0 can ignore, and were therefore made without a new version (`ADDITIONS`, `AGE_INDEX`,
+`FINDING_TABLES`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from sqlite3 import Connection
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
-from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.rows import ADDITIONS, AGE_INDEX, SCHEMA, SCHEMA_VERSION
 from smtp_edge.core.queue.sql.wait_rows import upgrade_queue
 
 
@@ -30,6 +31,7 @@ def migrate(connection: Connection, place: str) -> int:
         if not connection.execute("SELECT 1 FROM pragma_table_info('delivery') WHERE name = ?", (column,)).fetchone():
             _run(connection, statements)
     upgrade_queue(connection)
+    _run(connection, AGE_INDEX)
     _run(connection, FINDING_TABLES)
     if version != SCHEMA_VERSION:
         connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")

@@ -402,16 +402,16 @@ class StoreContract:
         _, lanes = await asyncio.gather(settling, store.list_lanes("default", Priority.NORMAL, range(9), 9))
         assert lanes == [7]
 
-    async def test_a_lanes_turn_wakes_its_soonest_mail_that_can_be_helped(self, store: DatabaseStore) -> None:
+    async def test_a_lanes_turn_wakes_its_oldest_mail_that_can_be_helped(self, store: DatabaseStore) -> None:
         keys = []
-        for minutes, lane in enumerate((2, 1, 1, 1, 1, 1), 1):
+        for number, lane in enumerate((2, 1, 1, 1, 1, 1)):
             claim = (await store.put(build_new(lane=lane))).claims[0]
-            reason = WaitReason.OWN_FAULT if minutes == 2 else WaitReason.NO_PATH
-            await store.settle([replace(build_deferral(claim, minutes), wait=Wait(reason))])
+            reason = WaitReason.OWN_FAULT if number == 1 else WaitReason.NO_PATH
+            await store.settle([replace(build_deferral(claim, 60 - number), wait=Wait(reason))])
             keys.append(claim.key)
         wake_up = WakeUp("default", frozenset({"host:a"}), in_route=True)
         lane_one = Lane(Priority.NORMAL, 1)
-        (step,) = await store.wake_lanes(wake_up, [LaneTurn(lane_one, 2, (0, "", 0))], {keys[2]}, AT)
+        (step,) = await store.wake_lanes(wake_up, [LaneTurn(lane_one, 2, ("", 0))], {keys[2]}, AT)
         assert {claim.key for claim in await store.claim(10, AT)} == {keys[3], keys[4]}
         assert step.woken_count == 2
         assert step.after is not None

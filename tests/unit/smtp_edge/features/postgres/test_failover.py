@@ -521,3 +521,16 @@ async def test_the_printed_sql_lets_a_limited_user_start_and_upgrade(
         assert (relay.folder / "timeline").read_text().endswith(" 1\n")
         await relay.stop()
         server.query(earlier, database)
+
+
+@real
+async def test_a_limited_user_starts_without_the_index_that_the_printed_sql_adds(
+    server: PostgreSQL, database: str, relay: Relay
+) -> None:
+    server.query(f"CREATE ROLE limited LOGIN PASSWORD '{server.password}'")
+    server.query(build_script(["mx1"], "limited"), database)
+    server.query("DROP INDEX mx1.delivery_lane_age", database)
+    store = await relay.start(server, server.url(database).replace("mesh@", "limited@"))
+    await store.put(build_new(), claim=False)
+    assert len(await store.claim(10, AT)) == 1
+    await relay.stop()

@@ -9,7 +9,7 @@ import pytest
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
-from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.rows import ADDITIONS, AGE_INDEX, SCHEMA, SCHEMA_VERSION
 from smtp_edge.core.queue.sqlite import migrations
 from tests.sqlite_files import connect_sqlite
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new
@@ -33,7 +33,7 @@ async def test_an_old_queue_is_brought_up_to_date_with_all_its_mail(tmp_path: Pa
     await store.put(build_new())
     await store.close()
     with connect_sqlite(":memory:") as fresh, connect_sqlite(tmp_path / "queue" / "queue.db") as migrated:
-        fresh.executescript(";".join((SCHEMA, *ADDITIONS.values(), FINDING_TABLES)))
+        fresh.executescript(";".join((SCHEMA, *ADDITIONS.values(), AGE_INDEX, FINDING_TABLES)))
         assert tables_of(migrated) == tables_of(fresh)
         assert migrated.execute("PRAGMA user_version").fetchone() == (SCHEMA_VERSION,)
     fresh.close()
