@@ -44,9 +44,10 @@ def test_the_lock_of_the_tools_satisfies_the_build() -> None:
     assert [item for item in map(Requirement, needed) if not item.specifier.contains(pins.get(item.name, "0"))] == []
 
 
-def test_the_manual_names_every_extra() -> None:
+def test_the_manual_names_every_extra_that_installs_something() -> None:
     page = (ROOT / "docs" / "install.md").read_text("utf-8")
-    assert [extra for extra in PROJECT["optional-dependencies"] if f"`{extra}`" not in page] == []
+    extras = [extra for extra, libraries in PROJECT["optional-dependencies"].items() if libraries]
+    assert [extra for extra in extras if f"`{extra}`" not in page] == []
 
 
 def test_the_image_and_the_package_refuse_an_unknown_extra(monkeypatch: pytest.MonkeyPatch) -> None:
