@@ -230,24 +230,9 @@ def try_accounts(folder: Path, _queue: str) -> Iterator[Row]:
 
 def try_cap(folder: Path, _queue: str) -> Iterator[Row]:
     """Compare the cost of an opening of a quota behind a short queue and behind a long one."""
-    openings: dict[str, list[Opening]] = {name: [] for name in CAPS}
-    provider = CappedProvider()
-    with provider, Cluster(folder, relays="A", hosts=(), external={"main": provider.port}) as cluster:
-        _start(cluster)
-        relay = cluster.relays["relay A"]
-        for before_count, count in zip((0, *BACKLOGS), BACKLOGS, strict=False):
-            provider.reply = CAPS["account"]
-            _send_mailing(relay, count - before_count)
-            time.sleep(OPENING_S)  # the last messages are deferred
-            for name, reply in CAPS.items():
-                provider.reply = reply
-                _postpone_retries(cluster, relay)
-                _send_mailing(relay, CONNECTIONS)  # their refusals suspend the host
-                time.sleep(OPENING_S)
-                _measure_opening(relay, provider)  # a node that has just started has other work too
-                measured = [_measure_opening(relay, provider) for _ in range(OPENINGS)]
-                openings[name].append(Opening(*map(statistics.median, zip(*measured, strict=True))))
-    for name, (small, large) in openings.items():
+    short, long = (dict(_measure_caps(folder / str(count), count)) for count in BACKLOGS)
+    for name in CAPS:
+        small, large = short[name], long[name]
         is_woken = min(small.wake_count, large.wake_count) > 0
         yield bar(f"{name}'s cap: wake-ups", "> 0", f"{small.wake_count}, then {large.wake_count}", met=is_woken)
         for unit, few, many in (("CPU s", small.cpu_s, large.cpu_s), ("MB", small.written_mb, large.written_mb)):
@@ -255,6 +240,26 @@ def try_cap(folder: Path, _queue: str) -> Iterator[Row]:
             yield bar(f"{name}'s cap: {unit} for an opening", "1.5 times", text, met=many <= 1.5 * few)
         share = max(small.cpu_s, large.cpu_s) / OPENING_S
         yield bar(f"{name}'s cap: share of a core", "< 10%", f"{share:.1%}", met=share < 0.1)
+
+
+def _measure_caps(folder: Path, count: int) -> Iterator[tuple[str, Opening]]:
+    """Yield the median cost of an opening of each cap, at a new node at which `count` messages wait."""
+    folder.mkdir()
+    provider = CappedProvider()
+    with provider, Cluster(folder, relays="A", hosts=(), external={"main": provider.port}) as cluster:
+        _start(cluster)
+        relay = cluster.relays["relay A"]
+        provider.reply = CAPS["account"]
+        _send_mailing(relay, count)
+        time.sleep(OPENING_S)  # the last messages are deferred
+        for name, reply in CAPS.items():
+            provider.reply = reply
+            _postpone_retries(cluster, relay)
+            _send_mailing(relay, CONNECTIONS)  # their refusals suspend the host
+            time.sleep(OPENING_S)
+            _measure_opening(relay, provider)  # a node that has just started has other work too
+            measured = [_measure_opening(relay, provider) for _ in range(OPENINGS)]
+            yield name, Opening(*map(statistics.median, zip(*measured, strict=True)))
 
 
 def _postpone_retries(cluster: Cluster, relay: Relay) -> None:
