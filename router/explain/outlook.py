@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from router.decision import Hop
-from router.explain.whatif import NEGLIGIBLE_MPS, Forecast, Hypothesis, ListBars, exit_capacities, forecast
+from router.explain.whatif import NEGLIGIBLE_MPS, Forecast, Hypothesis, ListExclusions, exit_capacities, forecast
 from router.planning.topology import Arc
 
 PERIOD_S = 3600.0
@@ -41,7 +41,7 @@ class ClassDemand:
     no_transit: frozenset[str] = frozenset()
     relays: Collection[str] = ()
     is_urgent: bool = False
-    list_exclusions: ListBars | None = None
+    list_exclusions: ListExclusions | None = None
 
 
 class _Phase(NamedTuple):

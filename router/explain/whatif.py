@@ -34,7 +34,7 @@ ROUNDS_MAX = 50
 NEGLIGIBLE_MPS = 0.001
 """A smaller flow counts as none, so that the rounds end."""
 
-ListBars = Callable[[Mapping[Hop, int], Collection[Hop]], Iterable[tuple[Hop, Exclusion]]]
+ListExclusions = Callable[[Mapping[Hop, int], Collection[Hop]], Iterable[tuple[Hop, Exclusion]]]
 """Takes the exits' costs and the working exits, and lists those that are demoted as late or blocklisted."""
 
 
@@ -103,7 +103,7 @@ def forecast(
     relays: Collection[str] = (),
     capacities_mps: Mapping[Hop, float] | None = None,
     limits_mps: Mapping[Hop, float] | None = None,
-    list_exclusions: ListBars | None = None,
+    list_exclusions: ListExclusions | None = None,
 ) -> Forecast:
     """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id.
 
@@ -176,7 +176,7 @@ def _serve(
     exits: Sequence[Arc],
     demand: Mapping[str, float],
     capacities: Mapping[Hop, float],
-    list_exclusions: ListBars | None,
+    list_exclusions: ListExclusions | None,
 ) -> None:
     """Simulate how the mail is divided among the exits, and leave the result in the flow model `fluid`.
 
@@ -185,13 +185,13 @@ def _serve(
     """
     costs = {arc.hop: arc.terms.cost for arc in exits}
     working = [hop for hop in costs if capacities[hop]]
-    barred = dict(list_exclusions(costs, working)) if list_exclusions is not None else {}
-    preferred = [arc for arc in exits if arc.hop not in barred]
+    demoted = dict(list_exclusions(costs, working)) if list_exclusions is not None else {}
+    preferred = [arc for arc in exits if arc.hop not in demoted]
     shares = {arc.hop: arc.terms.share for arc in preferred if arc.terms.share}
     for hop, share in shares.items():
         fluid.settle([arc for arc in exits if arc.hop == hop], {relay: share * mps for relay, mps in demand.items()})
     _fill_tiers(fluid, preferred, capacities)
-    if barred:
+    if demoted:
         _fill_tiers(fluid, exits, capacities)
 
 

@@ -124,15 +124,15 @@ class Reporting:
         """
         times = [retry_at, self.find_deadline(entry, delivery) or retry_at]
         if (note := delivery.wait.refusal) is not None:
-            times += [time for time in _list_ends_of_doubt(note) if time > at]
+            times += [time for time in _list_soft_bounce_retries(note) if time > at]
         if entry.other_recipients and not entry.envelope.verp:
             warning_at = entry.received_at + timedelta(seconds=self.policy.delay_notice_s)
             times += [time for time in (warning_at, entry.expires_at) if time > at]
         return min(times)
 
 
-def _list_ends_of_doubt(note: RefusalNote) -> list[datetime]:
-    """Return the times at which a delivery is retried, because its refusal may have come to be believed.
+def _list_soft_bounce_retries(note: RefusalNote) -> list[datetime]:
+    """Return the times of further retries after a vague 5yz reply, at which a repeat of it may bounce the delivery.
 
     They divide the second hour after the refusal, in which the retry schedule has a single pause.
     """
