@@ -134,6 +134,10 @@ class DeliveryRow(msgspec.Struct, gc=False):
     wait: str = ""
     checksum: int = 0
 
+    @property
+    def key(self) -> Key:
+        return self.queue_id, self.copy
+
 
 _DELIVERY_FIELDS = msgspec.structs.fields(DeliveryRow)
 DELIVERY_TYPES = {field.name: field.type for field in _DELIVERY_FIELDS}

@@ -180,7 +180,7 @@ def _upgrade(connection: Connection, rows: Iterable[Row]) -> None:
         try:
             is_current = row.checksum == _compute_checksum(row.last_reply) and bool(row.holds) == (row.state == HELD)
             if row.state in OPEN_STATES and (not is_current or _is_uncounted(row)):
-                changes.append((*encode_wait(decode_wait(row)), row.queue_id, row.copy))
+                changes.append((*encode_wait(decode_wait(row)), *row.key))
         except UNREADABLE:  # counted and logged when it is claimed
             continue
     if changes:

@@ -36,7 +36,7 @@ def wake(
         (wake_up.class_id, *start, limit),
     )
     rows = [DeliveryRow(*columns) for columns in found]
-    keys = [_find_key(row) for row in rows if _is_helped(row, wake_up)]
+    keys = [row.key for row in rows if _is_helped(row, wake_up)]
     _make_due(connection, keys, at)
     return len(keys), rows[-1] if len(rows) == limit else None
 
@@ -81,10 +81,10 @@ def wake_lanes(
         while examined < len(rows) and len(woken) < turn.count_max:
             row = rows[examined]
             examined += 1
-            if _find_key(row) not in passed and _is_helped(row, wake_up):
-                woken.append(_find_key(row))
+            if row.key not in passed and _is_helped(row, wake_up):
+                woken.append(row.key)
         is_at_end = examined == len(rows) < page_count
-        steps.append(LaneStep(turn.lane, len(woken), None if is_at_end else _find_key(rows[examined - 1])))
+        steps.append(LaneStep(turn.lane, len(woken), None if is_at_end else rows[examined - 1].key))
         keys += woken
         limit -= max(1, examined)
     _make_due(connection, keys, at)
@@ -103,10 +103,6 @@ def _read_lane(connection: Connection, class_id: str, turn: LaneTurn, at: dateti
         (int(priority), class_id, number, to_us(at), *turn.after, limit),
     )
     return [DeliveryRow(*columns) for columns in found]
-
-
-def _find_key(row: DeliveryRow) -> Key:
-    return row.queue_id, row.copy
 
 
 def _make_due(connection: Connection, keys: Sequence[Key], at: datetime) -> None:
