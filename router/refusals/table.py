@@ -161,7 +161,7 @@ class Situation:
         """Return True for a credible 5yz reply to a retry, if the host has accepted comparable mail in between."""
         return self.is_credible_5yz() and self.evidence.accepted_comparable
 
-    def may_fail_over(self) -> bool:
+    def is_failover_allowed(self) -> bool:
         """Return True if the refusal is probably not about the message, so that another exit may be offered it."""
         if self.reading.about is About.SENDER or self.reading.stage in (Stage.MAIL, Stage.DATA):
             return True
@@ -173,7 +173,7 @@ class Situation:
 
     def can_fail_over(self) -> bool:
         """Return True if a failover is allowed, and another exit is available for it."""
-        return self.may_fail_over() and self.has_alternative_exit
+        return self.is_failover_allowed() and self.has_alternative_exit
 
     def should_observe_first(self) -> bool:
         """Return True if a message could fail over, but other mail may soon show that its recipient is the cause."""
@@ -194,7 +194,7 @@ class Situation:
         return self.evidence.accepted_other_mail or is_isolated_unknown
 
     def must_retry_same_exit(self) -> bool:
-        return self.reading.permanent and not self.may_fail_over()
+        return self.reading.permanent and not self.is_failover_allowed()
 
 
 @dataclass(frozen=True, slots=True)
