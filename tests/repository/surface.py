@@ -141,10 +141,12 @@ def list_plugins() -> Iterator[str]:
 def list_python(module_name: str) -> Iterator[str]:
     """Classes and functions of a documented module, their members and parameters."""
     module = importlib.import_module(module_name)
-    for name, value in vars(module).items():
+    exported = getattr(module, "__all__", ())
+    for name in {*vars(module), *exported}:  # some names are imported only when they are used
+        value = getattr(module, name)
         if name.startswith("_") or not (inspect.isclass(value) or inspect.isfunction(value)):
             continue
-        if value.__module__ != module_name and name not in getattr(module, "__all__", ()):
+        if value.__module__ != module_name and name not in exported:
             continue
         yield f"python {module_name}.{name}"
         yield from list_parameters(f"{module_name}.{name}", value)
