@@ -1,6 +1,6 @@
 """Carries out wake-ups in the store: that of a short queue at once, and that of a long one as `progress` allows.
 
-Mail that has not been woken keeps its retry time, so nothing is lost with a wake-up that fails or is cut off by a stop.
+Mail that has not been woken keeps its retry time, so nothing is lost with a wake-up that fails or ends in a crash.
 """
 
 from __future__ import annotations
@@ -60,6 +60,13 @@ class Waker:
         if count:
             _log_woken(class_ids, count)
         self._fetcher.note_unclaimed()
+
+    async def complete(self, class_ids: Collection[str]) -> None:
+        """Wake at once what the running wake-ups of these classes have left, because this node will not get to it."""
+        for wake_up, progress in self._list_running():
+            if wake_up.class_id in class_ids:
+                await self.wake_whole([wake_up.class_id], wake_up.returned, in_route=wake_up.in_route)
+                self._end(wake_up, progress)
 
     def _begin(self, wake_up: WakeUp) -> None:
         """Begin the wake-up of a long queue, in place of an earlier one for the same hops."""
@@ -149,8 +156,8 @@ class Waker:
                 _log_woken([wake_up.class_id], count)
 
     def _end(self, wake_up: WakeUp, progress: Progress) -> None:
-        of_class = self._running[wake_up.class_id]
-        if of_class[wake_up] is not progress:  # a new one has replaced it during its last step
+        of_class = self._running.get(wake_up.class_id, {})
+        if of_class.get(wake_up) is not progress:  # it was replaced or completed during its last step
             return
         del of_class[wake_up]
         self._unlogged.discard(wake_up)
