@@ -24,6 +24,7 @@ RELEASES = (
     "9fd19d6a",
     "36adf813",
     "10725000",
+    "cf1f811e",
 )
 """Their commits, oldest first."""
 PACKAGES = ("gossip", "proto", "router", "smtp_edge")
