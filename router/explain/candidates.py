@@ -130,6 +130,8 @@ class Candidates:
             tags=relay.info.tags if relay is not None else link.terms.tags,
             tier=next((number for number, tier in enumerate(view.tiers, 1) if leads_to(link, tier)), 0),
             share_min=link.terms.share if link in view.exits else 0.0,
+            site="",
+            arrival_s=None,
         )
 
     def _compute_flow_share(self, link: MeasuredLink) -> float | None:

@@ -40,26 +40,26 @@ class Candidate:
     cost: int
     reason: str
     """A short phrase for operators that says why the hop was or was not chosen."""
-    usable: bool = True
+    usable: bool
     """True if the state of the link allows mail to be sent over it."""
-    flow_share: float | None = None
+    flow_share: float | None
     """The part of the class's recent mail, from 0 to 1, that this hop has taken; None if there was none.
 
     For an exit, it is the part of all exits together.
     """
-    tags: tuple[str, ...] = ()
+    tags: tuple[str, ...]
     """The operator's tags of the smart host or peer."""
-    site: str = ""
+    site: str
     """For a domain, the name of the group of MX hosts that it may share with others; empty if that is not known."""
-    tier: int = 0
+    tier: int
     """The number of an exit's tier, or of the cheapest tier to which a peer leads, from 1; 0 if there is none."""
-    share_min: float = 0.0
+    share_min: float
     """The part of the class's mail, from 0 to 1, that the operator has promised to a smart host."""
-    samples: int = 0
+    samples: int
     """The number of recent attempts on which `availability` and `reliability` are based."""
-    length: float = 0.0
+    length: float
     """The length of the link for shortest paths, without its cost."""
-    arrival_s: float | None = None
+    arrival_s: float | None
     """How long the last canary of a smart host took to arrive, or None if none has."""
 
 

@@ -49,8 +49,15 @@ CANDIDATE = Candidate(
     share=0.75,
     cost=11,
     reason="full",
+    usable=True,
     flow_share=0.625,
+    tags=("eu",),
+    site="big-mail",
+    tier=14,
+    share_min=0.125,
     samples=12,
+    length=15.5,
+    arrival_s=16.5,
 )
 SHOWN = {
     "hop": "host:up",
@@ -74,7 +81,12 @@ SHOWN = {
     "state": "suspect",
     "share": 0.75,
     "cost": 11,
+    "site": "big-mail",
+    "tier": 14,
+    "share_min": 0.125,
     "samples": 12,
+    "length": 15.5,
+    "arrival_s": 16.5,
     "reason": "full",
 }
 DECISION = Decision("default", CANDIDATE.hop, "planned share", (CANDIDATE,), "root", 0.0)
@@ -88,6 +100,11 @@ def shown(message: Message) -> Any:
 
 def test_a_candidate_keeps_every_term() -> None:
     assert shown(convert.convert_candidate(CANDIDATE)) == SHOWN
+
+
+def test_no_field_of_a_candidate_has_a_default() -> None:
+    """A default would let the router leave a new column unfilled, and no linter would notice."""
+    assert [field.name for field in dataclasses.fields(Candidate) if field.default is not dataclasses.MISSING] == []
 
 
 def test_unknown_fields_of_a_candidate_are_omitted() -> None:
@@ -118,6 +135,7 @@ def test_an_explanation_keeps_bound_bottleneck_and_paths() -> None:
         "matched_rule": "everything",
         "database_root": "root",
         "chosen": "host:up",
+        "site": "big-mail",
         "bound_mps": 13.5,
         "bottleneck": ["a -> up"],
         "paths": ["a -> up", "a -> b -> up"],
