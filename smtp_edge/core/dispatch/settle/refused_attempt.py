@@ -6,7 +6,7 @@ import copy
 from collections import Counter
 from dataclasses import dataclass, replace
 
-from router.decision import MX, Hop, HopKind
+from router.decision import MX, HopKind
 from router.health.streaks import LONG_STREAK_MIN
 from router.reading import ABOUT_A_LIMIT, About, Reading
 from router.refusals.objections import Objection
@@ -82,10 +82,12 @@ def find_content_mark(attempt: Attempt) -> str:
     return note.content_mark
 
 
-def is_deferred_by_host(hop: Hop, reading: Reading) -> bool:
-    """Return True for a smart host's 4yz reply, unless a limit or a stranger's mail explains it."""
+def is_deferred_by_host(context: Context, attempt: Attempt, reading: Reading) -> bool:
+    """Return True for a smart host's 4yz reply, unless a limit, a stranger's mail or a few recipients explain it."""
     is_explained = reading.of_stranger or reading.about in ABOUT_A_LIMIT
-    return hop.kind is HopKind.SMART_HOST and not (reading.permanent or is_explained)
+    if attempt.hop.kind is not HopKind.SMART_HOST or reading.permanent or is_explained:
+        return False
+    return not reading.defers_recipient or _defers_many(context, attempt)
 
 
 def is_singled_out(context: Context, attempt: Attempt) -> bool:
@@ -95,21 +97,33 @@ def is_singled_out(context: Context, attempt: Attempt) -> bool:
     """
     waiting = attempt.waiting
     delivery = waiting.claim.delivery
-    answers = zip(attempt.part.delivery.recipients, attempt.result.readings, strict=False)
-    deferred = {who.address: reading for who, reading in answers if reading is not None and not reading.permanent}
+    deferred = _find_deferred(attempt)
     if not deferred or not all(reading.defers_recipient for reading in deferred.values()):
         return False
-    domains = Counter(address.rpartition("@")[2].lower() for address in deferred)
-    if max(domains.values()) >= LONG_STREAK_MIN:
+    if _defers_many(context, attempt):
         return False
-    if attempt.refusal is not None:
-        since_arrival = replace(attempt.refusal, first_refused_at=min(waiting.accepted_at, context.now()))
-        if context.observer.gather_evidence(attempt.hop, delivery.class_id, since_arrival).defers_many:
-            return False
     was_singled_out = delivery.wait.refusal is not None and delivery.wait.refusal.is_singled_out
     if was_singled_out or context.observer.find_accepted_at(attempt.hop) > waiting.accepted_at:
         return True
     return attempt.hop.kind is MX and context.store.backlog_counts().get(delivery.class_id, 0) < LONG_STREAK_MIN
+
+
+def _find_deferred(attempt: Attempt) -> dict[str, Reading]:
+    """Return the 4yz replies of an attempt, by the address of the recipient."""
+    answers = zip(attempt.part.delivery.recipients, attempt.result.readings, strict=False)
+    return {who.address: reading for who, reading in answers if reading is not None and not reading.permanent}
+
+
+def _defers_many(context: Context, attempt: Attempt) -> bool:
+    """Return True if the host defers many different recipients: of one domain in this attempt, or in a row."""
+    domains = Counter(address.rpartition("@")[2].lower() for address in _find_deferred(attempt))
+    if max(domains.values(), default=0) >= LONG_STREAK_MIN:
+        return True
+    if attempt.refusal is None:
+        return False
+    waiting = attempt.waiting
+    since_arrival = replace(attempt.refusal, first_refused_at=min(waiting.accepted_at, context.now()))
+    return context.observer.gather_evidence(attempt.hop, waiting.claim.delivery.class_id, since_arrival).defers_many
 
 
 def _weigh(context: Context, attempt: Attempt, reading: Reading) -> ExitEvidence:

@@ -190,6 +190,16 @@ def test_a_deferred_recipient_is_a_note_while_other_mail_passes_and_after_a_rest
         assert (list_levels(site), site.titles) == ({"mail-waits": NOTE}, [])
 
 
+@pytest.mark.parametrize("reply", [NO_DOMAIN, "452 4.2.2 Mailbox full"])
+def test_several_messages_for_one_deferred_recipient_are_a_note_on_a_quiet_site(reply):
+    with open_site(is_plain=True) as site:
+        site.refuse("ses", reply, "rcpt", **OF_CUSTOMERS)
+        for number in range(6):
+            site.mesh.send("mx1", [CUSTOMER.format(1)], at=5 + 5 * number)
+        site.run_until(50 * MINUTE)
+        assert (list_levels(site), site.titles) == ({"mail-waits": NOTE}, [])
+
+
 def test_a_host_that_defers_every_recipient_is_told_within_twenty_minutes():
     with open_site(is_plain=True) as site:
         site.send()
