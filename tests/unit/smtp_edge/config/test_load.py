@@ -102,6 +102,7 @@ EXAMPLE = Path(__file__).resolve().parents[4] / "deploy" / "node.example.toml"
         ("[[smart_host]]", '[[smart_host]]\nuser = "u"\npassword_file = "ca.crt"\ntls = "none"', 'smart_host[0].tls: is "none", so the password would be sent unencrypted; set "starttls" or "implicit"'),
         ("[[smart_host]]", '[[smart_host]]\ntls_ca = "ca.crt"', 'smart_host[0].tls_ca: has no effect with tls = "opportunistic"; only "starttls" and "implicit" verify the certificate with it'),
         ('host = "smtp', 'protocol = "lmtp"\nhost = "smtp', "smart_host[0].port: must not be 25 with LMTP (RFC 2033 section 5); mail stores often listen on 24"),
+        ("[[smart_host]]", '[[smart_host]]\nprotocol = "lmtp"\nsocket = "/run/lmtp"', "smart_host[0].socket: cannot be combined with host"),
         ("[[smart_host]]", "[[smart_host]]\nsize_bytes_max = 9", "smart_host[0].size_bytes_max: must be 0 (no limit) or at least 65536, which every server accepts, not 9"),
         ("[[smart_host]]", "[[smart_host]]\nreserve = 1", "smart_host[0].reserve: must be at least 0 and at most 0.9, not 1"),
         # policies
