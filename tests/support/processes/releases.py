@@ -25,6 +25,7 @@ RELEASES = (
     "36adf813",
     "10725000",
     "cf1f811e",
+    "68a86a8b",
 )
 """Their commits, oldest first."""
 PACKAGES = ("gossip", "proto", "router", "smtp_edge")
