@@ -163,6 +163,7 @@ def test_two_clicks_show_a_detour_in_the_graph(box):
         for name, opposite in (("Mend link", "Break link"), ("Break provider", "Mend provider")):
             page.get_by_role("button", name=name).click()
             page.get_by_role("button", name=opposite).wait_for()
+        assert post(box, "wait-for", provider="second")["provider"] == "second"
         post(box, "send", to="ann@example.org", subject="after the fault")  # the page's mail may predate it
         mail = post(box, "wait-for", subject="after the fault")
         assert (mail["provider"], mail["unmet_faults"]) == ("second", [])
