@@ -51,8 +51,8 @@ WORDS: Mapping[str, Words] = {
     Cause.DOMAIN_REFUSED: Words("{} refuses a domain", _FIX_ACCOUNT),
     Cause.RUN_OF_REFUSALS: Words(
         "{} refuses several messages",
-        "If the reply is about the account, fix that at the provider. If it is about the messages, they bounce once "
-        "the host accepts other mail. To see them: smtpmesh queue",
+        "If the reply is about the account, fix that at the provider. If it is a 5xx reply about the messages, they "
+        "bounce once the host accepts other mail. To see them: smtpmesh queue",
     ),
     Cause.THROTTLED: Words("{} slows mail down", "Configure its real limits, or add a host. See: smtpmesh routes"),
     Cause.QUOTA: Words("the quota of {} runs out", _RAISE_QUOTA),
