@@ -62,6 +62,8 @@ class ExitEvidence:
     """True if the host has accepted comparable mail, usually of the same sender, since it first refused this one."""
     accepted_other_mail: bool = False
     """True if the host has accepted any mail since it first refused this message."""
+    accepted_from_sender: bool = False
+    """True if the host has accepted mail of the same sender since it first refused this message."""
     suspended: bool = False
     """True if the exit is suspended for everybody, or for the sender of this message."""
     may_be_spam: bool = False

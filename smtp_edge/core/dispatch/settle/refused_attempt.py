@@ -115,7 +115,10 @@ def _find_deferred(attempt: Attempt) -> dict[str, Reading]:
 
 
 def _defers_many(context: Context, attempt: Attempt) -> bool:
-    """Return True if the host defers many different recipients: of one domain in this attempt, or in a row."""
+    """Return True if the host defers many different recipients: of one domain in this attempt, or in a row.
+
+    A restart or a takeover loses the count. So an earlier result holds until the host accepts mail of the same sender.
+    """
     domains = Counter(address.rpartition("@")[2].lower() for address in _find_deferred(attempt))
     if max(domains.values(), default=0) >= LONG_STREAK_MIN:
         return True
@@ -123,7 +126,10 @@ def _defers_many(context: Context, attempt: Attempt) -> bool:
         return False
     waiting = attempt.waiting
     since_arrival = replace(attempt.refusal, first_refused_at=min(waiting.accepted_at, context.now()))
-    return context.observer.gather_evidence(attempt.hop, waiting.claim.delivery.class_id, since_arrival).defers_many
+    evidence = context.observer.gather_evidence(attempt.hop, waiting.claim.delivery.class_id, since_arrival)
+    note = waiting.claim.delivery.wait.refusal
+    deferred_many = note is not None and note.is_deferred_by_host and note.reading.defers_recipient
+    return evidence.defers_many or (deferred_many and not evidence.accepted_from_sender)
 
 
 def _weigh(context: Context, attempt: Attempt, reading: Reading) -> ExitEvidence:

@@ -231,6 +231,22 @@ def test_deferred_recipients_warn_if_they_are_all_of_a_domain_or_a_sender(rule, 
         assert list_levels(site)["mail-waits"] == WARNING
 
 
+@pytest.mark.parametrize("restart_minute", [10, 20], ids=["before the warning", "after it"])
+def test_a_deferred_sender_stays_a_warning_across_a_restart_until_its_own_mail_passes(restart_minute):
+    with open_site(is_plain=True, has_chat=True) as site:
+        site.refuse("ses", NO_DOMAIN, "rcpt", **OF_CUSTOMERS)
+        for number in range(12):
+            site.send(CUSTOMER, sender=BILLING, at=5 + number)
+        site.send_until(70 * MINUTE, 20)
+        site.run_until(restart_minute * MINUTE)
+        site.restart()
+        site.run_until(70 * MINUTE)
+        assert (list_levels(site)["mail-waits"], count_resolved(site)) == (WARNING, 0)
+        site.send(sender=BILLING)
+        site.run_until(150 * MINUTE)
+        assert (list_levels(site), site.posts[-1].title[:8]) == ({"mail-waits": NOTE}, "RESOLVED")
+
+
 def test_the_same_dead_addresses_count_once():
     with open_site(is_plain=True) as site:
         site.refuse("ses", NO_USER, "rcpt", recipient="gone*")
