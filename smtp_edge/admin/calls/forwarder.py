@@ -7,6 +7,7 @@ what it allows (`roles`). The member sees this node's certificate.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import Any, NamedTuple
 
@@ -79,7 +80,7 @@ class Forwarder:
         except NoConnectionError as error:
             return await self._explain_no_connection(peer, str(error), began)
         except NoAnswerError as error:
-            if self._find_state(peer) is MemberState.REACHABLE:  # a link on the way has failed
+            if self._is_reached_indirectly(peer):  # a link on the way has failed
                 return await self._explain_no_connection(peer, str(error), began)
             return pb.ForwardResponse(code="UNAVAILABLE", reason=str(error))
         except grpc.aio.AioRpcError as error:
@@ -107,20 +108,30 @@ class Forwarder:
         return pb.ForwardResponse(code="UNAVAILABLE", reason=reason, is_running=True)
 
     async def _is_running(self, peer: NodeId, since: float) -> bool:
-        """Return True if gossip shows that a member runs. If it is a neighbour, it must have answered `since` then."""
+        """Return True if gossip shows that a member runs. If it is a neighbour, it must have answered `since` then.
+
+        A neighbour that has just died is reachable until the others report its loss, so that state must last.
+        """
         gossip = self._node.gossip
         for _ in range(round(HEARD_WAIT_S / WATCH_S)):
-            state = self._find_state(peer)
-            heard_at = gossip.standing().heard_at.get(peer)
-            if state is not MemberState.UP or heard_at is None:
-                return state is MemberState.REACHABLE
-            if heard_at >= since or not gossip.may_dial(peer):
+            member = self._find_member(peer)
+            if member is None or member.state not in (MemberState.UP, MemberState.REACHABLE):
+                return False
+            if member.state is MemberState.REACHABLE:
+                is_confirmed = member.since_s >= HEARD_WAIT_S
+            else:
+                is_confirmed = gossip.standing().heard_at.get(peer, -math.inf) >= since
+            if is_confirmed or not gossip.may_dial(peer):
                 return True
             await asyncio.sleep(WATCH_S)
-        return False
+        return self._is_reached_indirectly(peer)
 
-    def _find_state(self, peer: NodeId) -> MemberState | None:
-        return next((member.state for member in self._node.gossip.members() if member.node_id == peer), None)
+    def _is_reached_indirectly(self, peer: NodeId) -> bool:
+        member = self._find_member(peer)
+        return member is not None and member.state is MemberState.REACHABLE
+
+    def _find_member(self, peer: NodeId) -> MemberStatus | None:
+        return next((member for member in self._node.gossip.members() if member.node_id == peer), None)
 
     async def _call_while_present(self, request: pb.ForwardRequest, metadata: tuple[tuple[str, str], ...]) -> bytes:
         """Make a call, and give up as soon as gossip does, which is much sooner than the call's timeout."""
@@ -137,7 +148,7 @@ class Forwarder:
 
     def _demand_present(self, peer: NodeId) -> MemberStatus:
         """Return the member `peer`. Raises NoAnswerError if gossip does not know it, or knows that it is away."""
-        member = next((member for member in self._node.gossip.members() if member.node_id == peer), None)
+        member = self._find_member(peer)
         if member is None:
             raise NoAnswerError("not a member of this cluster")
         if member.state in AWAY:

@@ -1,4 +1,4 @@
-"""A forwarded call reaches a member that is known by name and has moved, at the first attempt."""
+"""A forwarded call reaches a member that is known by name and has moved, and tells whether a silent one runs."""
 
 from __future__ import annotations
 
@@ -62,3 +62,27 @@ async def test_a_member_is_reached_at_its_new_address(sign: str, monkeypatch: py
         await forwarder.close()
         await old.stop(None)
         await new.stop(None)
+
+
+@pytest.mark.parametrize(("later", "is_running"), [(MemberState.UNREACHABLE, False), (MemberState.REACHABLE, True)])
+async def test_a_lost_neighbour_runs_only_if_other_members_go_on_reaching_it(later, is_running, monkeypatch):
+    state = MemberState.REACHABLE  # the others have not yet reported that they have lost it too
+
+    async def pass_time(_seconds):
+        nonlocal state
+        state = later
+
+    async def refuse(*_):
+        raise forwarding.NoConnectionError("refused")
+
+    gossip = SimpleNamespace(
+        members=lambda: [MemberStatus(PEER, "b", state, 0)],
+        standing=lambda: SimpleNamespace(heard_at={PEER: 0.0}),
+        may_dial=lambda _peer: True,
+        explain_no_tunnel=lambda _peer: "",
+    )
+    monkeypatch.setattr(forwarding, "asyncio", SimpleNamespace(sleep=pass_time))
+    monkeypatch.setattr(forwarding.Forwarder, "_call_while_present", refuse)
+    forwarder = forwarding.Forwarder(SimpleNamespace(gossip=gossip))
+    response = await forwarder.forward(pb.ForwardRequest(node_id=PEER, method="GetStatus"), ())
+    assert (response.code, response.is_running) == ("UNAVAILABLE", is_running)
