@@ -385,7 +385,8 @@ def _explain_next(history: MessageHistory, delivery: QueuedDelivery, context: De
         if lifetime_left_s > 0
         else "; then it expires and is returned to the sender"
     )
-    sooner = ", or as soon as a next hop of its route recovers" if context.decision is not None else ""
+    may_be_woken = context.decision is not None and not delivery.wait.is_at_floor
+    sooner = ", or as soon as a next hop of its route recovers" if may_be_woken else ""
     return f"retry {when}{sooner}{after}"
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from router.waiting import Question, WaitReason, describe_failure
+from router.decision import PEER
+from router.waiting import Question, WaitReason, describe_failure, write_cause
 from smtp_edge.core.dispatch.class_queues import NOT_ASKED, ClassQueue
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.schedule.retries import GIVES_WAY
@@ -15,6 +16,7 @@ from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery
 AFTER_ATTEMPT = (WaitReason.DEFERRED, WaitReason.TLS_REFUSED, WaitReason.ATTEMPT_FAILED)
 EARLIER = "; earlier, "
 """Separates the present fault of a host from the end of a delivery's last attempt there."""
+UNCONFIRMED = "has not confirmed the message, which may have arrived"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +64,8 @@ def find_cause(context: Context, waiting: WaitingDelivery, queue: ClassQueue | N
     if waiting.attempt is not None:
         return describe_silence(waiting.attempt)
     if queue is None or waiting not in queue:
-        return waiting.cause
-    return context.find_cause(waiting, queue.get_line(waiting).blocked)
+        return _add_doubt(waiting.cause, waiting.claim.delivery)
+    return _add_doubt(context.find_cause(waiting, queue.get_line(waiting).blocked), waiting.claim.delivery)
 
 
 def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
@@ -72,15 +74,28 @@ def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
     if delivery.state is DeliveryState.HELD or delivery.state.final:
         return ""
     if wait.reason in AFTER_ATTEMPT and delivery.last_hop and not wait.needs_exit:
-        return _describe_last_hop(context, delivery)
+        return _add_doubt(_describe_last_hop(context, delivery), delivery)
     question = Question(delivery.class_id, wait.reason, wait.reply, wait.named, delivery.list_domains())
     if not wait.reason and context.configuration.sinks.mesh is not None:  # a sink might name other hosts
         question = Question(delivery.class_id, WaitReason.NO_SLOT, NOT_ASKED.reason, domains=question.domains)
-    return context.observer.describe_wait(question) or wait.cause
+    return _add_doubt(context.observer.describe_wait(question) or wait.cause, delivery)
 
 
 def _describe_last_hop(context: Context, delivery: QueuedDelivery) -> str:
     """Return how the last attempt has failed, after the present fault of its host if that is another one."""
     failure = describe_failure(delivery.last_hop, delivery.wait.summary)
+    if _may_have_arrived(delivery) and delivery.in_doubt_hop == delivery.last_hop:
+        failure = write_cause(delivery.last_hop, f"{UNCONFIRMED}: {delivery.wait.summary}")
     fault = context.observer.describe_wait(Question(delivery.class_id, WaitReason.NO_PATH, "", (delivery.last_hop,)))
     return f"{fault}{EARLIER}{failure}" if fault and delivery.wait.reply not in fault else failure
+
+
+def _add_doubt(cause: str, delivery: QueuedDelivery) -> str:
+    """Add to the cause of a wait that the message may have arrived, unless it says so already."""
+    if not cause or not _may_have_arrived(delivery) or UNCONFIRMED in cause:
+        return cause
+    return f"{cause}{EARLIER}{write_cause(delivery.in_doubt_hop, UNCONFIRMED)}"
+
+
+def _may_have_arrived(delivery: QueuedDelivery) -> bool:
+    return bool(delivery.in_doubt_hop) and not delivery.in_doubt_hop.startswith(PEER)

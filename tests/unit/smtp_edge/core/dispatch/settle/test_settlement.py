@@ -18,6 +18,7 @@ from smtp_edge.core.dispatch.settle.settlement import plan_parking, plan_settlem
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.wait import Wait
+from smtp_edge.core.queue.waking import is_helped
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, MailData, Notify, Recipient
 from smtp_edge.reply import Reply
@@ -172,6 +173,45 @@ def test_a_host_that_keeps_losing_its_reply_does_not_get_a_copy_each_second(hop:
         found.append(done.next_attempt_at == AT + timedelta(seconds=1))
         what = replace(what, delivery=replace(what.delivery, attempts=attempts, in_doubt_hop=done.in_doubt_hop))
     assert found == quick
+
+
+@pytest.mark.parametrize(
+    ("age_s", "left_s", "pause_s"),
+    [(1, 9000, 60), (20, 9000, 100), (61, 9000, 300), (5000, 9000, 300), (61, 239, 119.5), (1, 59, 29.5)],
+)
+@pytest.mark.parametrize("hop", [HOST, Hop.parse("mx:example.org")])
+def test_the_pause_after_a_second_lost_reply_has_a_floor(hop: Hop, age_s: int, left_s: int, pause_s: float) -> None:
+    what = claim(received_at=AT - timedelta(seconds=age_s))
+    what = replace(what, delivery=replace(what.delivery, attempts=1, in_doubt_hop=HOST.id))
+    reporting = replace(REPORTING, find_deadline=lambda *_: AT + timedelta(seconds=left_s))
+    lost = AttemptResult(OutcomeKind.IN_DOUBT, reason="lost")
+    done = plan_settlement(what, hop, lost, may_go_on=True, notes=(), reporting=reporting, at=AT, rng=random.Random(1))
+    assert (done.next_attempt_at - AT).total_seconds() == pause_s
+    assert not is_helped(replace(what.delivery, wait=done.wait, last_hop=hop.id), [hop.id])
+
+
+@pytest.mark.parametrize(("sink_failed", "has_floor"), [(False, True), (True, False)])
+def test_the_floor_holds_for_an_apis_internal_error_but_not_for_a_sink(sink_failed: bool, has_floor: bool) -> None:
+    what = claim()
+    what = replace(what, delivery=replace(what.delivery, attempts=1, in_doubt_hop=HOST.id))
+    done = settle(what, AttemptResult(OutcomeKind.IN_DOUBT, reason="500", own_reply=True, sink_failed=sink_failed))
+    assert (done.next_attempt_at == AT + timedelta(seconds=60)) is has_floor
+
+
+@pytest.mark.parametrize(
+    ("hop", "kind", "attempts", "pause_s"),
+    [
+        (PEER, OutcomeKind.IN_DOUBT, 1, 20),
+        (HOST, OutcomeKind.CONNECT_FAILED, 1, 20),
+        (HOST, OutcomeKind.IN_DOUBT, 9, 3600),
+    ],
+)
+def test_the_floor_spares_peers_other_faults_and_long_pauses(hop: Hop, kind, attempts: int, pause_s: int) -> None:
+    what = claim(received_at=AT - timedelta(hours=3))
+    what = replace(what, delivery=replace(what.delivery, attempts=attempts, in_doubt_hop=HOST.id))
+    done = settle(what, AttemptResult(kind, reason="lost"), hop=hop, may_go_on=False)
+    assert 0.75 * pause_s <= (done.next_attempt_at - AT).total_seconds() <= pause_s
+    assert is_helped(replace(what.delivery, wait=done.wait, last_hop=hop.id), [hop.id])
 
 
 @pytest.mark.parametrize(
