@@ -294,3 +294,15 @@ def test_only_a_smart_hosts_5yz_without_a_verdict_is_an_objection(line: str, is_
 def test_an_unknown_user_is_the_one_whose_address_the_reply_names(text: str, about: str) -> None:
     context = ReplyContext(addresses=("app@example.org", "ann@example.net"))
     assert SHIPPED_READER.read(Reply(550, text), Stage.RCPT, context).about == about
+
+
+@pytest.mark.parametrize(
+    "line", ["553 ORCPT address syntax error", "553 5.1.3 Bad ORCPT address", "501 invalid original recipient address"]
+)
+def test_a_refused_parameter_is_an_objection_and_does_not_blame_the_recipient(line: str) -> None:
+    reading = read(line, "rcpt")
+    assert (reading.about, reading.is_objection) == (About.UNKNOWN, True)
+
+
+def test_an_unknown_user_is_blamed_although_the_reply_repeats_the_parameters() -> None:
+    assert read("550 5.1.1 ORCPT=rfc822;root: user unknown", "rcpt").about is About.RECIPIENT
