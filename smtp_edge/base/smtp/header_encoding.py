@@ -72,6 +72,10 @@ _Q_WORD = re.compile(rb"=\?[\w*-]+\?[qQ]\?[^?\s]*\?=")
 _EIGHT_BIT = re.compile(rb"[\x80-\xff]")
 _SPECIAL = re.compile(r'[][()<>:;@\\,"]')
 _NOT_PRINTABLE = re.compile(r"[^\t -~]+")
+WHOLE_CHARACTERS_MIN = 3
+"""With fewer whole characters, text in a multibyte charset such as GBK may look like cut UTF-8 by chance."""
+_CUT_UTF8 = re.compile(r"([^\udc80-\udcff]*+)[\udcc2-\udcf4][\udc80-\udcbf]{0,2}[\0-\x7f]*+")
+"""Matches UTF-8 that ends in the first bytes of a character, as surrogate escapes, and perhaps some ASCII."""
 
 
 class CannotConvert(ValueError):
@@ -150,13 +154,27 @@ def _decode_value(kind: str, value: bytes, charset: str) -> str:
     if is_text and kind not in _PARAMETER_FIELDS:
         value = _Q_WORD.sub(lambda word: _EIGHT_BIT.sub(lambda byte: b"=%02X" % byte[0][0], word[0]), value)
     text = value.decode("utf-8", "surrogateescape")
-    if not (is_text and charset) or guess_charset([value]) != "unknown-8bit":
+    if not is_text or guess_charset([value]) != "unknown-8bit":
         return text
     sections = split_sections(text) if kind in _PARAMETER_FIELDS else []
-    if not any(section.suffix.endswith("*") and not section.value.isascii() for section in sections):
-        with suppress(LookupError, ValueError):
-            return decode_strictly(value, charset)
-    return text
+    if any(section.suffix.endswith("*") and not section.value.isascii() for section in sections):
+        return text
+    legacy = text
+    with suppress(LookupError, ValueError):
+        legacy = decode_strictly(value, charset)
+    is_multibyte = legacy != text and len(legacy) < len(value)
+    if _is_cut_utf8(text, WHOLE_CHARACTERS_MIN if is_multibyte else 1):
+        return value.decode("utf-8", "replace")
+    return legacy
+
+
+def _is_cut_utf8(text: str, whole_count_min: int) -> bool:
+    """Return True if the only fault of decoded UTF-8 is one incomplete character, after enough whole ones beyond ASCII.
+
+    Programs shorten a subject by bytes, and may then append some ASCII such as an ellipsis.
+    """
+    cut = _CUT_UTF8.fullmatch(text)
+    return cut is not None and sum(not character.isascii() for character in cut[1]) >= whole_count_min
 
 
 def _split_tokens(text: str) -> Iterator[str]:

@@ -3,6 +3,7 @@
     the next hop                                 the message is converted (`smtp.conversion`) and sent again
     offers no 8BITMIME, SMTPUTF8 or BINARYMIME   at once, unless that harms it; then if no other hop takes it unchanged
     refuses its long lines or 8-bit text         at once, because the refusal would cause a bounce
+    refuses it with 5yz in any other words       at once, if it has a long line or a NUL, and unless that harms it
 
 A conversion harms a message if it breaks a signature, or turns an address in its header into mere text. The log and the
 message's history say which signature is broken.
@@ -17,9 +18,10 @@ from dataclasses import replace
 import structlog
 
 from router.decision import HopKind, OutcomeKind
+from router.reading import Stage
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
-from smtp_edge.base.smtp.conversion import ANY_TEXT, CONVERTED_BYTES_MAX, SEVEN_BIT, convert_stuffed
+from smtp_edge.base.smtp.conversion import ANY_TEXT, CONVERTED_BYTES_MAX, SEVEN_BIT, Capabilities, convert_stuffed
 from smtp_edge.base.smtp.header_encoding import CannotConvert, convert_address
 from smtp_edge.base.storage.spool import read_whole
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
@@ -46,7 +48,7 @@ async def convert_and_resend(
 ) -> AttemptResult:
     """Return `result`, or if it calls for a conversion, the result of another `attempt` with the converted message."""
     for _ in range(FORMS_MAX):
-        if not needs_other_form(target, result):
+        if not await _needs_other_form(target, job, result):
             break
         assert result.reply is not None
         try:
@@ -60,7 +62,7 @@ async def convert_and_resend(
     return result
 
 
-def needs_other_form(target: DeliveryTarget, result: AttemptResult) -> bool:
+async def _needs_other_form(target: DeliveryTarget, job: DeliveryJob, result: AttemptResult) -> bool:
     """Return True if the message should be converted and sent again after this result."""
     reply = result.reply
     if target.hop.kind is HopKind.PEER or result.kind is not OutcomeKind.MESSAGE_REFUSED or reply is None:
@@ -68,7 +70,18 @@ def needs_other_form(target: DeliveryTarget, result: AttemptResult) -> bool:
     if result.unable:
         return reply in LACKS_EXTENSION
     any_accepted = any(answer and answer.positive for answer in result.replies)
-    return reply.permanent and not any_accepted and bool(_FORM_REFUSED.search(reply.text))
+    if any_accepted or not reply.permanent:
+        return False
+    if _FORM_REFUSED.search(reply.text):
+        return True
+    may_be_malformed = result.stage is Stage.DOT and not job.data.is_plain
+    return may_be_malformed and await working_on(job.queue_id, run_in_content_thread(_is_malformed, job.data))
+
+
+def _is_malformed(data: MailData) -> bool:
+    """Return True if a message has a line above 998 octets or a NUL, which any server may refuse. This blocks."""
+    stuffed = read_whole(data, CONVERTED_BYTES_MAX)
+    return stuffed is not None and not Capabilities(eight_bit=True).take(stuffed)
 
 
 def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
@@ -80,7 +93,7 @@ def convert_job(job: DeliveryJob, refusal: Reply) -> DeliveryJob | None:
     if stuffed is None:
         raise CannotConvert("the message is too large to be converted")
     server = ANY_TEXT if refusal == NO_UTF8 else SEVEN_BIT
-    may_harm = job.last_resort or refusal not in LACKS_EXTENSION
+    may_harm = job.last_resort if refusal in LACKS_EXTENSION else bool(_FORM_REFUSED.search(refusal.text))
     conversion = convert_stuffed(stuffed, replace(server, recipients_as_text=may_harm))
     if conversion.breaks and not may_harm:
         raise CannotConvert(f"a conversion would break its {conversion.breaks[0]} signature")

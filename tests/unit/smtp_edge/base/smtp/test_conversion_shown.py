@@ -156,3 +156,25 @@ def test_links_are_replaced_wherever_the_pieces_end(size_bytes: int) -> None:
     pieces = [text[start : start + size_bytes] for start in range(0, len(text), size_bytes)]
     replaced = b"".join(ids.replace_links(pieces, "utf-8")).replace(ids.find("ü".encode()), b"NEW")
     assert replaced == ("url(cid:NEW) src='CID:NEW' url(&quot;cid:NEW&quot;) cid:üx ü" + " " * 700).encode() * 3
+
+
+@pytest.mark.parametrize("end", ["", "..."])
+@pytest.mark.parametrize(
+    ("subject", "charset"),
+    [
+        ("Bestellung für Mü", "iso-8859-1"),
+        ("Ваш заказ", "windows-1251"),
+        ("您的订单已发货", "gbk"),
+        ("Grüß😀", "utf-8"),
+    ],
+)
+def test_a_subject_that_is_cut_within_a_character_loses_only_that(subject: str, charset: str, end: str) -> None:
+    field = subject.encode()[:-1] + end.encode()
+    content = b"Subject: %b\r\nContent-Type: text/plain; charset=%b\r\n\r\nx\r\n" % (field, charset.encode())
+    converted = email.message_from_bytes(convert_message(content, SEVEN_BIT).content)
+    assert decode_words(converted["Subject"]) == f"{subject[:-1]}\N{REPLACEMENT CHARACTER}{end}"
+
+
+def test_short_text_in_a_multibyte_charset_is_not_taken_for_cut_utf8() -> None:
+    value = b"\xc2\xa5\xe4\xb0"
+    assert decode_words(encode_field("Subject", value, charset="gbk").decode()[9:].strip()) == value.decode("gbk")

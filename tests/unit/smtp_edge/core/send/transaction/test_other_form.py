@@ -90,6 +90,29 @@ async def test_another_hop_is_asked_first_only_if_a_conversion_does_harm(field, 
     assert next((event["log_level"] for event in events if event["event"] == "message.converted"), None) == level
 
 
+@pytest.mark.parametrize(
+    ("field", "text", "reply", "count"),
+    [
+        ("Subject: x", "a" * 999, "550 rule 17", 2),
+        ("Subject: x", "a\0b", "554 rule 17", 2),
+        ("Subject: " + "a " * 500, "x", "550 rule 17", 2),
+        ("Subject: x", "Grüße", "550 rule 17", 1),
+        ("Subject: x", "a" * 999, "451 rule 17", 1),
+        ("DKIM-Signature: v=1", "a" * 999, "550 rule 17", 1),
+        ("DKIM-Signature: v=1", "a" * 999, LINE_REFUSED, 2),
+        ("Content-Type: multipart/signed; boundary=b", "a" * 999, "550 rule 17", 1),
+    ],
+    ids=["line", "nul", "header", "no flaw", "deferred", "dkim", "dkim, flaw named", "signed"],
+)
+async def test_a_flawed_message_is_converted_once_after_any_refusal(field: str, text: str, reply: str, count: int):
+    client, bodies = build_patient_client(), []
+    script = Script(keywords=("8BITMIME",), judge=lambda body: bodies.append(body) or reply)
+    async with smtp_server(script) as server:
+        result = await send_and_wait(client, target(server), build_job(f"{field}\r\n\r\n{text}\r\n".encode()))
+    await client.close()
+    assert (len(set(bodies)), len(bodies), result.reply.code) == (count, count, int(reply[:3]))
+
+
 async def test_domains_of_the_envelope_become_a_labels() -> None:
     client = build_patient_client()
     async with smtp_server(Script(keywords=())) as server:
