@@ -14,11 +14,13 @@ import codecs
 import json
 import math
 import re
+import secrets
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import aiohttp
+import structlog
 
 from smtp_edge.base.runtime.http_client import open_session, read_body
 from smtp_edge.base.runtime.tls_context import create_client_context
@@ -41,6 +43,8 @@ from smtp_edge.sinks.api import (
     Verdict,
 )
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, make_field
+
+log = structlog.get_logger()
 
 ANSWER_BYTES_MAX = 1024 * 1024
 MODIFICATIONS_MAX = 1000
@@ -130,7 +134,13 @@ class MTAHooks(Sink):
         Raises ServerOut, HookError, ProtectedError, StoreError or MailDataLost.
         """
         members = describe("data", message.client, self.node.hostname, message.envelope)
-        answer = await self._post(_build_body(members, message, contents=self._contents))
+        hook_id = secrets.token_hex(8)  # the queue id does not exist yet, and Stalwart's ids have 64 bits
+        members["context"]["queue"] = {"id": hook_id}
+        # Many WSGI servers drop a chunked body. Building it twice keeps a large message out of memory.
+        size_bytes = sum([len(chunk) async for chunk in _build_body(members, message, contents=self._contents)])
+        answer = await self._post(_build_body(members, message, contents=self._contents), size_bytes)
+        # Event mtahooks.answered: An MTA hook has answered about a message, which it knows as `hook_id`.
+        log.info("mtahooks.answered", hook_id=hook_id, sender=message.envelope.sender)
         if isinstance(answer.verdict, Reject | TempFail | Discard | Disconnect):
             return answer.verdict  # the message is not kept, so even an invalid modification does not matter
         modify(message, answer.modifications)
@@ -140,16 +150,17 @@ class MTAHooks(Sink):
         return answer.verdict
 
     async def _ask(self, stage: str, client: Client, envelope: Envelope | None = None) -> Verdict | None:
-        members = describe(stage, client, self.node.hostname, envelope)
-        return (await self._post(_encode(members))).verdict
+        body = _encode(describe(stage, client, self.node.hostname, envelope))
+        return (await self._post(body, len(body))).verdict
 
-    async def _post(self, body: bytes | AsyncIterator[bytes]) -> HookAnswer:
+    async def _post(self, body: bytes | AsyncIterator[bytes], size_bytes: int) -> HookAnswer:
         """Send a request to the hook and parse its answer. Raises ServerOut or HookError."""
         assert self._session is not None
+        header = {**self._header.value, "Content-Length": str(size_bytes)}
         async with (
             self._server.call(),
             self._session.post(
-                self._url, data=body, headers=self._header.value, allow_redirects=False, ssl=self._tls.value
+                self._url, data=body, headers=header, allow_redirects=False, ssl=self._tls.value
             ) as answer,
         ):
             if not 200 <= answer.status < 300:
@@ -194,8 +205,8 @@ def describe(stage: str, client: Client, hostname: str, envelope: Envelope | Non
     members: dict[str, Any] = {"context": {key: value for key, value in context.items() if value is not None}}
     if envelope is not None:
         members["envelope"] = {
-            "from": {"address": envelope.sender},
-            "to": [{"address": recipient.address} for recipient in envelope.recipients],
+            "from": {"address": envelope.sender.lower()},
+            "to": [{"address": recipient.address.lower()} for recipient in envelope.recipients],
         }
     return members
 
@@ -264,8 +275,6 @@ def _judge(action: object, response: dict[str, Any]) -> Verdict | None:
     """Translate the `action` and `response` of an answer into a verdict. Raises HookError."""
     text = str(response.get("message") or "refused by a hook")
     text = "".join(character if " " <= character <= "~" else "?" for character in text)[:TEXT_MAX]
-    if response.get("disconnect") is True:
-        return Disconnect(text)
     match action:
         case "accept":
             return None  # not `Accept`, so that the remaining sinks are still asked
@@ -274,7 +283,8 @@ def _judge(action: object, response: dict[str, Any]) -> Verdict | None:
         case "quarantine":
             return Quarantine(text)
         case "reject":
-            return _build_refusal(response, text)
+            refusal = _build_refusal(response, text)
+            return Disconnect(text, refusal.code, refusal.status) if response.get("disconnect") is True else refusal
         case _:
             raise HookError(f"action must be one of accept, discard, quarantine, reject: {str(action)[:40]!r}")
 
@@ -319,16 +329,23 @@ def _modify(message: Message, kind: object, item: dict[str, Any]) -> None:
             field = make_field(name, _value(item)) if kind == "changeHeader" and _value(item) else None
             message.fields = _replace(message.fields, name, _index(item, default=1), field)
         case "addRecipient" | "addRcpt":
-            if "@" in _address(item):  # Stalwart ignores other values
+            if "@" in _address(item) and not _find_recipients(message, item):  # Stalwart ignores other values
                 message.add_recipient(_address(item))
         case "deleteRecipient" | "deleteRcpt":
-            message.remove_recipient(_address(item))
+            for address in (_address(item), *_find_recipients(message, item)):
+                message.remove_recipient(address)
         case "changeFrom":
             message.set_sender(_address(item))
         case "replaceContents":
             _string(item, "value")  # only validated here; `apply_body` applies it last
         case _:
             raise ValueError("there is no such modification")
+
+
+def _find_recipients(message: Message, item: dict[str, Any]) -> list[str]:
+    """Return the recipients that a modification names. The hook has seen them in lower case."""
+    wanted = _address(item).lower()
+    return [recipient.address for recipient in message.envelope.recipients if recipient.address.lower() == wanted]
 
 
 def _insert(fields: tuple[Field, ...], index: int, field: Field) -> tuple[Field, ...]:

@@ -18,6 +18,7 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks import mtahooks
 from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
+from smtp_edge.sinks.api import Disconnect
 from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkError
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask
@@ -78,6 +79,9 @@ async def test_a_hook_gets_the_context_and_the_exact_message(hook: Hook, tmp_pat
     outcome = await hook.judge(auth_file=str(tmp_path / "auth"))
     assert (outcome.reply, outcome.content) == ("", MAIL)
     (asked,) = hook.asked
+    assert 0 <= int(asked["context"].pop("queue")["id"], 16) < 2**64
+    assert "Content-Length" in hook.headers[0]
+    assert "Transfer-Encoding" not in hook.headers[0]
     assert asked["context"] == {
         "stage": "data",
         "client": {"ip": "192.0.2.1", "port": 4711, "ptr": None, "helo": "client.test", "activeConnections": 1},
@@ -115,7 +119,9 @@ async def test_a_large_message_reaches_the_hook_complete(hook: Hook) -> None:
             "554 5.7.9 no",
         ),
         ({"action": "reject", "response": {"status": 451, "message": "later\r\n250 Ok"}}, "451 4.7.1 later??250 Ok"),
-        ({"action": "accept", "response": {"disconnect": True, "message": "bye"}}, "421 4.7.0 bye"),
+        ({"action": "accept", "response": {"disconnect": True, "message": "bye"}}, ""),
+        ({"action": "reject", "response": {"disconnect": True, "status": 550, "message": "bye"}}, "550 5.7.1 bye"),
+        ({"action": "reject", "response": {"disconnect": True, "status": 421, "message": "bye"}}, "421 4.7.1 bye"),
         ({"action": "reject", "response": {"status": 250}}, "451 4.3.0 local error in processing"),
         ({"action": "reject", "response": {"enhancedStatus": "nonsense"}}, "451 4.3.0 local error in processing"),
     ],
@@ -123,6 +129,23 @@ async def test_a_large_message_reaches_the_hook_complete(hook: Hook) -> None:
 async def test_the_hooks_answer_decides_the_reply(hook: Hook, answer: object, reply: str) -> None:
     hook.answer = answer
     assert (await hook.judge()).reply == reply
+
+
+def test_a_refusal_with_disconnect_ends_the_session() -> None:
+    answer = mtahooks.parse_answer(b'{"action": "reject", "response": {"disconnect": true, "message": "bye"}}')
+    assert answer.verdict == Disconnect("bye", 550, "5.7.1")
+
+
+async def test_a_hook_names_recipients_in_lower_case(hook: Hook) -> None:
+    changes = [{"type": "deleteRecipient", "value": "ann@a.test"}, {"type": "addRecipient", "value": "bob@b.test"}]
+    hook.answer = {"action": "accept", "modifications": changes}
+    sink = MTAHooks(f"http://127.0.0.1:{hook.port}/hook")
+    outcome = await ask(sink, MAIL, sender="Sue@C.test", recipients=("Ann@A.test", "Bob@b.test"))
+    assert hook.asked[0]["envelope"] == {
+        "from": {"address": "sue@c.test"},
+        "to": [{"address": "ann@a.test"}, {"address": "bob@b.test"}],
+    }
+    assert (outcome.sender, outcome.recipients) == ("Sue@C.test", ("Bob@b.test",))
 
 
 async def test_quarantine_holds_the_message_with_the_hooks_words(hook: Hook) -> None:
