@@ -182,10 +182,10 @@ class ListenerSettings(Explicit):
 
     `smtpmesh init` writes `true`.
     """
-    when_drained: Annotated[Literal["reply", "refuse"], Mark.INHERITED] = "reply"
-    """A drained SMTP listener replies 421, or refuses connections so that clients try their next address.
+    when_drained: Annotated[Literal["reply", "refuse"], Mark.INHERITED] = "refuse"
+    """A drained SMTP listener refuses connections so that clients try their next address, or replies 421.
 
-    With `refuse`, TCP probes fail too. `smtpmesh init` writes `refuse`.
+    With `refuse`, TCP probes fail too.
     """
     protocol: Literal["smtp", "http"] = "smtp"
     """With `http`, messages come by `POST /v1/messages` (docs/http-submission.md)."""
@@ -273,12 +273,8 @@ class ListenerSettings(Explicit):
     """
     add_missing_headers: Annotated[bool, Mark.INHERITED] = False
     """If true, mail of clients that may relay gets From, Date and Message-ID if it lacks them."""
-    remove_bcc: Annotated[bool | None, Mark.INHERITED] = None
-    """If true, Bcc and Resent-Bcc are removed from mail of clients that may relay.
-
-    If absent: the value of `add_missing_headers`.
-    Example: true
-    """
+    remove_bcc: Annotated[bool, Mark.INHERITED] = True
+    """If true, Bcc and Resent-Bcc are removed from mail of clients that may relay."""
     origin_domain: Annotated[Hostname, Mark.INHERITED] = ""
     """The domain for addresses without one, such as `root`, in the envelope and header of clients that may relay.
 

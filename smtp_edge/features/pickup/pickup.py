@@ -33,7 +33,8 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.data.writer import Edit, MailDataOptions, MailDataWriter, find_header_end
+from smtp_edge.core.receive.data.repair import HeaderFilter, find_header_end, separate_text
+from smtp_edge.core.receive.data.writer import Edit, MailDataOptions, MailDataWriter
 from smtp_edge.core.receive.session.command_parser import take_mail_parameters, take_rcpt_parameters
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.protocol import NO_SUCH_DOMAIN
@@ -167,7 +168,7 @@ class Pickup:
         """Queue the mail of a file, or a bounce for it. Raises OSError, StoreError or MailDataLost."""
         listener = next(iter(self._settings().listener), None) or ListenerSettings()
         hostname = self._context.configuration.hostname
-        completion = Completion(listener.origin_domain or hostname, listener.parent_domain, True, hostname)
+        completion = Completion(listener.origin_domain or hostname, listener.parent_domain, hostname)
         try:
             envelope = _build_envelope(dropped.envelope, completion)
         except ValueError as error:  # without a valid envelope there can be no bounce, so the operator must decide
@@ -197,11 +198,14 @@ class Pickup:
         limits = settings.limits.overridden_by(listener.limits)
         options = MailDataOptions.from_settings(listener, limits, settings.queue)
         options = replace(options, bare_newlines="normalise", line_bytes_max=0, kept_bytes_max=0)
-        writer = MailDataWriter(options, self._acceptor.spool, self._memory, TextChunks(repair=True), edit)
+        header_filter = HeaderFilter(options.header_bytes_max, is_own=True, removes_bcc=True)
+        writer = MailDataWriter(
+            options, self._acceptor.spool, self._memory, TextChunks(repair=True), edit, header_filter
+        )
         origin = f"by {hostname} (smtpmesh sendmail, from userid {dropped.user_id})"
         chunk = f"Received: {origin};\r\n\t{format_datetime(datetime.now(UTC))}\r\n".encode()
         try:
-            chunk += await asyncio.to_thread(dropped.file.read, CHUNK_BYTES)
+            chunk += separate_text(await asyncio.to_thread(dropped.file.read, CHUNK_BYTES))
             start = TextChunks(repair=True).feed(chunk)[: HEADER_KEPT_MAX - 2]
             header = start[: find_header_end(start)] or start[: start.rfind(b"\n") + 1] + b"\r\n"
             is_ascii = True

@@ -173,7 +173,6 @@ def _edit_listeners(text: str, networks: Sequence[str], *, keep_loopback: bool) 
                 editor.set((*place, "loopback"), True)
         if keep_loopback and listen.startswith(":"):
             editor.set((*place, "loopback"), True)
-            editor.set((*place, "when_drained"), listener.get("when_drained", "refuse"))
     return editor.format()
 
 

@@ -41,7 +41,7 @@ class NodePlan:
     """TOML text with the smart hosts and routes for node.toml. If it is empty, examples are written instead."""
     clients: tuple[str, ...] = LOCAL_CLIENTS
     """The networks whose clients may relay."""
-    listener: str = 'when_drained = "refuse"           # so that clients try the next node; "reply" answers 421\n'
+    listener: str = ""
     """Lines of TOML with further keys of the listener."""
     restrictions: str = ""
     """TOML text with access rules and limits."""

@@ -2,7 +2,7 @@
 
 A header that is well formed and complete keeps every byte. The header ends at the first line that is not a field. A CR
 within a field becomes a blank, so that text from a web form cannot add a field. `smtp_edge.base.smtp.line_ends` repairs
-the body.
+the body. `HeaderFilter` makes the few changes that all mail needs, and leaves every other byte alone.
 
 The text may be dot-stuffed: no line is changed at its start, so no repair can make a line that ends the mail data.
 """
@@ -28,6 +28,10 @@ _SPACED_NAME = re.compile(rb"^([!-9;-~]++)[ \t]++:", re.MULTILINE)
 """Matches a name with blanks before its colon (RFC 5322 section 4.5), at which many programs end the header."""
 _SEPARATOR = re.compile(LINE_END)
 _BLIND = re.compile(rb"(?:Resent-)?Bcc[ \t]*+:", re.IGNORECASE)
+_BLIND_LINES = re.compile(rb"\r\n%b.*?(?=\r\n(?![ \t])|\Z)" % _BLIND.pattern, re.IGNORECASE | re.DOTALL)
+"""Matches a whole Bcc field, with the line end before it instead of its own."""
+_INDENTED = re.compile(rb"\.?[ \t]")
+"""Matches the start of an indented line. The next server removes a leading dot (RFC 5321 section 4.5.2)."""
 _EMPTY_ID = re.compile(rb"Message-ID[ \t]*+:\s*+(?:<\s*+>\s*+)?", re.IGNORECASE)
 _CR_ONLY = re.compile(rb"\r\r[^\r\n]")
 """Matches the empty line of a message whose lines end in CR alone, and the start of its body."""
@@ -41,6 +45,64 @@ _ENDS_IN_RECIPIENTS = re.compile(
 
 class CannotRepair(ValueError):
     """Raised for a message that cannot be repaired without guessing. The text gives the cause to the client."""
+
+
+class HeaderFilter:
+    """Holds back the start of a client's mail data, and passes it on with these changes.
+
+    An indented first line gets an empty line above it, so that it does not continue the node's Received field. If the
+    client may relay (`is_own`), a byte-order mark or a mailbox's `From ` line before the first field is removed, since
+    it would hide the header. With `removes_bcc`, so are Bcc and Resent-Bcc above the first empty line.
+
+    The data must have its final line ends and stuffed dots, so that no change can make a line that ends it.
+    """
+
+    def __init__(self, header_bytes_max: int, *, is_own: bool, removes_bcc: bool = False) -> None:
+        self._is_own = is_own
+        self._removes_bcc = removes_bcc
+        self._held_bytes_max = header_bytes_max if is_own else 1
+        self._held: bytearray | None = bytearray()
+        """The start of the data, or None once it has been passed on."""
+
+    def feed(self, chunk: bytes, *, is_last: bool = False) -> bytes:
+        """Take the next piece of the data, and return what can be passed on now."""
+        held = self._held
+        if held is None:
+            return chunk
+        searched = max(0, len(held) - 3)
+        held += chunk
+        end = find_header_end(held, searched)
+        if not (end or is_last or len(held) > self._held_bytes_max):
+            return b""
+        self._held = None
+        end = end or len(held)
+        start = bytes(held[:end])
+        if self._is_own and end <= self._held_bytes_max:  # a larger header is refused
+            start = self._tidy(start)
+        return separate_text(start) + held[end:]
+
+    def _tidy(self, header: bytes) -> bytes:
+        prefix = _PREFIX.match(header)
+        header = header[prefix.end() if prefix else 0 :]
+        if self._removes_bcc and b"bcc" in header.lower():
+            return _BLIND_LINES.sub(b"", b"\r\n" + header)[2:]
+        return header
+
+
+def separate_text(start: bytes) -> bytes:
+    """Return the start of a message, with an empty line above it if it would continue a field that is put before it."""
+    return b"\r\n" + start if _INDENTED.match(start) else start
+
+
+def find_header_end(data: bytes | bytearray, start: int = 0) -> int:
+    """Return the size of the header with its empty line (RFC 5322 section 2.1), or 0 if there is no empty line.
+
+    The search begins at `start`.
+    """
+    if data.startswith(b"\r\n"):
+        return 2
+    position = data.find(b"\n\r\n", start)
+    return position + 3 if position >= 0 else 0
 
 
 def read_header(text: bytes, *, is_whole: bool = True, names_recipients: bool = False) -> Header:

@@ -26,7 +26,7 @@ from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.data.repair import EMPTY_LINE, CannotRepair, read_header
+from smtp_edge.core.receive.data.repair import EMPTY_LINE, CannotRepair, HeaderFilter, find_header_end, read_header
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
 from smtp_edge.reply import LOCAL_ERROR, NO_SPACE, Reply
 from smtp_edge.sinks.message.fields import Field, join_header
@@ -90,17 +90,6 @@ class MailDataOptions:
         )
 
 
-def find_header_end(data: bytes | bytearray, start: int = 0) -> int:
-    """Return the size of the header with its empty line (RFC 5322 section 2.1), or 0 if there is no empty line.
-
-    The search begins at `start`.
-    """
-    if data.startswith(b"\r\n"):
-        return 2
-    position = data.find(b"\n\r\n", start)
-    return position + 3 if position >= 0 else 0
-
-
 def check_header(header: bytes, options: MailDataOptions) -> Reply | None:
     """Return the refusal if a header is too large, has too many fields or shows a loop (RFC 5321 section 6.3)."""
     if len(header) > options.header_bytes_max:
@@ -118,7 +107,7 @@ class MailDataWriter:
     """Checks one incoming message against the limits, and collects it in memory or in a spool file.
 
     Call `feed` for each piece, then `finish` or `abort`. Call `close` once the queue has the data. If
-    `edit` is given, the header is repaired, and gets the fields that `edit` returns.
+    `edit` is given, the header is repaired, and gets the fields that `edit` returns. `header_filter` comes after that.
     """
 
     def __init__(
@@ -128,12 +117,14 @@ class MailDataWriter:
         memory: ReceiveMemory,
         conversion: BdatConversion | None = None,
         edit: Edit | None = None,
+        header_filter: HeaderFilter | None = None,
     ) -> None:
         self._options = options
         self._begin_spool = begin_spool
         self._memory = memory
         self._conversion = conversion or LineEnds(repair=options.bare_newlines == "normalise")
         self._edit = edit
+        self._header_filter = header_filter
         self._unedited = bytearray()
         self._header_so_far = bytearray()
         self._header: bytes | None = None
@@ -161,7 +152,7 @@ class MailDataWriter:
             if not is_whole and len(self._unedited) <= self._options.header_bytes_max:
                 return
             chunk = self._repair_header(is_whole=is_whole)
-        self._add(self._conversion.feed(chunk))
+        self._add(self._filter(self._conversion.feed(chunk)))
 
     def refuse(self, refusal: Reply) -> None:
         """Mark the message as refused and release its memory. If it was refused before, the earlier reply is kept."""
@@ -174,7 +165,7 @@ class MailDataWriter:
         """Return the complete data or the refusal. If there is a spool file, return None: call `finish_file` then."""
         if self._edit is not None:
             self.feed(self._repair_header(is_whole=True))
-        if rest := self._conversion.finish():
+        if rest := self._filter(self._conversion.finish(), is_last=True):
             self._add(rest)
         if self._conversion.bare and self._options.bare_newlines == "refuse":
             self.refuse(BARE_NEWLINE)
@@ -228,6 +219,9 @@ class MailDataWriter:
     def _list_facts(self) -> tuple[bool, bool]:
         """Return whether the complete data has no stuffed dots, and whether it is 7-bit text with short lines."""
         return not self._conversion.dots_count, self._is_plain and self._form.finish()
+
+    def _filter(self, chunk: bytes, *, is_last: bool = False) -> bytes:
+        return chunk if self._header_filter is None else self._header_filter.feed(chunk, is_last=is_last)
 
     def _repair_header(self, *, is_whole: bool) -> bytes:
         """Return the data that was held back, with its header repaired and edited, or refuse the message."""

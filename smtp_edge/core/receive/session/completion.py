@@ -1,4 +1,4 @@
-"""Completes the mail of clients that may relay as a listener's settings say: domains, missing fields, a left-over Bcc.
+"""Completes the mail of clients that may relay as a listener's settings say: domains and missing fields.
 
 Devices and scripts write `root` or `root@web1` where a next hop demands a whole address (RFC 6409 sections 4.2 and 8).
 The message is changed while it arrives and before any sink sees it, so that filters and signatures cover the result.
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.config.sections.listeners import ListenerSettings
-from smtp_edge.core.receive.data.repair import add_missing, remove_blind
+from smtp_edge.core.receive.data.repair import add_missing
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field
 
 ADDRESS_FIELDS = {
@@ -31,7 +31,6 @@ class Completion:
     """The domain for an address that has none."""
     parent_domain: str
     """The domain that is appended to a domain without a dot."""
-    remove_bcc: bool
     id_domain: str
     """The domain of a new Message-ID. If it is empty, missing fields are not added."""
 
@@ -39,12 +38,9 @@ class Completion:
     def from_settings(cls, settings: ListenerSettings, hostname: str) -> Completion | None:
         """Return the changes that a listener's settings ask for, or None if they ask for none."""
         origin = settings.origin_domain or (hostname if settings.syntax == "lenient" else "")
-        remove_bcc = settings.add_missing_headers if settings.remove_bcc is None else settings.remove_bcc
-        changes_addresses = origin or settings.parent_domain
-        changes_fields = remove_bcc or settings.add_missing_headers
-        if not (changes_addresses or changes_fields):
+        if not (origin or settings.parent_domain or settings.add_missing_headers):
             return None
-        return cls(origin, settings.parent_domain, remove_bcc, hostname if settings.add_missing_headers else "")
+        return cls(origin, settings.parent_domain, hostname if settings.add_missing_headers else "")
 
     def find_suffix(self, address: str) -> str:
         """Return the text that an address lacks at its end, such as `@example.org`, or an empty string."""
@@ -61,8 +57,6 @@ class Completion:
 
     def edit(self, sender: str, fields: Sequence[Field]) -> Sequence[Field]:
         """Return the header fields for a message with this envelope sender."""
-        if self.remove_bcc:
-            fields = remove_blind(fields)
         if self.origin_domain or self.parent_domain:
             fields = list(map(self._complete_field, fields))
         return add_missing(fields, sender, self.id_domain) if self.id_domain else fields

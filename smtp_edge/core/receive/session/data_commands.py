@@ -24,6 +24,7 @@ from smtp_edge.base.monitoring.logs import record_writer, round_s
 from smtp_edge.base.smtp.line_ends import TextChunks
 from smtp_edge.core.receive.data.parser import BdatConversion, BinaryChunks, DataReader
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.data.repair import HeaderFilter
 from smtp_edge.core.receive.data.writer import TOO_LARGE, Edit, MailDataWriter, mend_only
 from smtp_edge.core.receive.session.client_name import ClientName
 from smtp_edge.core.receive.session.options import Acceptor
@@ -188,8 +189,17 @@ class DataReceiver:
         edit: Edit | None = mend_only if is_normalised_by_default else None
         if self._completion is not None and not self._state.is_stranger:
             edit = partial(self._completion.edit, transaction.sender)
-        writer = MailDataWriter(options, self._acceptor.spool, self._memory, conversion, edit)
+        writer = MailDataWriter(options, self._acceptor.spool, self._memory, conversion, edit, self._build_filter())
         return IncomingMessage(transaction, writer, time.monotonic())
+
+    def _build_filter(self) -> HeaderFilter | None:
+        """Return the filter for a client's header. The mail of a peer has passed one at its first node."""
+        state = self._state
+        if state.client.peer_id:
+            return None
+        options = state.rules.mail_data
+        bytes_max = min(options.header_bytes_max, options.size_bytes_max)
+        return HeaderFilter(bytes_max, is_own=not state.is_stranger, removes_bcc=state.options.settings.remove_bcc)
 
     def _choose_conversion(self, transaction: InboundTransaction) -> BdatConversion:
         if transaction.mail.body_type is BodyType.BINARY_MIME:

@@ -81,7 +81,7 @@ class SessionOptions:
     login: Login | None = None
     senders: SenderMap | None = None
     completion: Completion | None = None
-    """Completes addresses and removes Bcc in mail from clients that may relay. None if neither is wanted."""
+    """Completes addresses and fields in mail from clients that may relay. None if neither is wanted."""
     legacy_networks: Networks = field(default_factory=lambda: Networks(()))
     """The networks of old devices, which may log in without TLS or with TLS 1.0."""
     legacy_tls: ssl.SSLContext | None = None

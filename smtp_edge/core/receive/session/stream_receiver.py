@@ -21,7 +21,8 @@ from smtp_edge.base.smtp.dot_stuffing import is_stuffed
 from smtp_edge.base.smtp.line_ends import has_bare
 from smtp_edge.base.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
-from smtp_edge.core.receive.data.writer import MailDataOptions, check_header, find_header_end
+from smtp_edge.core.receive.data.repair import find_header_end
+from smtp_edge.core.receive.data.writer import MailDataOptions, check_header
 from smtp_edge.core.receive.session.data_commands import describe_transaction
 from smtp_edge.core.receive.session.options import Acceptor
 from smtp_edge.envelope import HEADER_KEPT_MAX, Client, Envelope, MailData, ReceivedMessage, Transfer

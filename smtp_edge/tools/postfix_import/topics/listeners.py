@@ -329,12 +329,11 @@ def _describe_completion(smtpd: Parameters, cleanup: Parameters, own: OwnDomains
     if dropped - {"bcc", "resent-bcc", "content-length", "return-path"}:
         cleanup.miss("message_drop_headers", "only Bcc is removed; name others in `remove` of a header_checks sink")
     cleanup.take("message_drop_headers", "listener.remove_bcc")
-    removes_bcc = "bcc" in dropped
     return {
         "origin_domain": own.origin,
         "parent_domain": main["mydomain"] if main.flag("append_dot_mydomain") else None,
         "add_missing_headers": adds_headers or None,
-        "remove_bcc": removes_bcc if removes_bcc != adds_headers else None,  # by default it follows the key above
+        "remove_bcc": None if "bcc" in dropped else False,
     }
 
 

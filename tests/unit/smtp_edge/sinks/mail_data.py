@@ -6,7 +6,7 @@ from pathlib import Path
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.base.storage.spool import Spool
-from smtp_edge.core.receive.data.writer import find_header_end
+from smtp_edge.core.receive.data.repair import find_header_end
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
 
 

@@ -13,6 +13,7 @@ from smtp_edge.base.smtp.dot_stuffing import unstuff
 from smtp_edge.base.smtp.line_ends import TextChunks, has_bare
 from smtp_edge.cli.mail.local_message import Failure, prepare_message
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
+from smtp_edge.core.receive.data.repair import HeaderFilter
 from smtp_edge.core.receive.data.writer import BARE_NEWLINE, HEADER_TOO_LARGE, MailDataOptions, MailDataWriter
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.reply import Reply
@@ -34,8 +35,9 @@ def mask(content: bytes) -> bytes:
 
 def receive(*parts: bytes, bdat: bool = False, refuse: bool = False) -> bytes | Reply:
     options = MailDataOptions(10**6, 10**6, "refuse" if refuse else "normalise", header_bytes_max=2000)
-    edit, conversion = partial(Completion("", "", True, "relay.test").edit, "a@x"), TextChunks(repair=True)
-    writer = MailDataWriter(options, pytest.fail, ReceiveMemory(10**7), conversion if bdat else None, edit)
+    edit, conversion = partial(Completion("", "", "relay.test").edit, "a@x"), TextChunks(repair=True)
+    own = HeaderFilter(2000, is_own=True, removes_bcc=True)
+    writer = MailDataWriter(options, pytest.fail, ReceiveMemory(10**7), conversion if bdat else None, edit, own)
     for part in parts:
         writer.feed(part)
     data = writer.finish()
@@ -123,3 +125,18 @@ def test_sendmail_and_a_listener_repair_alike(text: bytes) -> None:
 def test_blanks_before_the_colon_of_a_field_are_removed(name: bytes) -> None:
     rest = b": a : b\r\n c : d\r\n" + WHOLE + b"\r\ne : f\r\n"
     assert receive(name + b" \t" + rest) == name + rest
+
+
+LINES = [b"To: a", b"Bcc: e", b"resent-BCC : e", b"X-Bcc: a", b"Bccs: a", b" e", b"..", b"text", b""]
+
+
+@given(st.lists(st.sampled_from(LINES), max_size=8), SIZES)
+def test_the_filter_removes_only_the_lines_of_bcc_fields(lines: list[bytes], sizes: list[int]) -> None:
+    kept, is_blind = [], False
+    for number, line in enumerate(lines):
+        is_blind = is_blind if line == b" e" else line in LINES[1:3] and b"" not in lines[:number]
+        kept += [] if is_blind else [line]
+    expected = b"".join(line + b"\r\n" for line in [b""] * (kept[:1] == [b" e"]) + kept)
+    own = HeaderFilter(2000, is_own=True, removes_bcc=True)
+    pieces = cut(b"".join(line + b"\r\n" for line in lines), sizes)
+    assert b"".join([*map(own.feed, pieces), own.feed(b"", is_last=True)]) == expected

@@ -223,7 +223,7 @@ async def test_an_address_that_was_given_up_for_nothing_is_taken_back(tmp_path: 
 async def test_a_listener_that_comes_while_the_node_drains_greets_nobody(tmp_path: Path) -> None:
     async with opened(tmp_path, section()) as listeners:
         listeners.drain(True)
-        await change(listeners, section(), section("new"))
+        await change(listeners, section(), section("new", when_drained="reply"))
         assert (await greeting(listeners.bound["new"])).startswith("421 4.3.2 ")
         listeners.drain(False)
         assert (await greeting(listeners.bound["new"])).startswith("220 ")
@@ -242,7 +242,7 @@ async def test_rates_are_remembered_over_a_change_of_other_limits(tmp_path: Path
 
 def on_two_addresses(port: int, **settings: object) -> ListenerSettings:
     """Return a listener as `init` writes it. 127.0.0.2 stands for the node's network address."""
-    return section(listen=f"127.0.0.2:{port}", **{"loopback": True, "when_drained": "refuse", **settings})
+    return section(listen=f"127.0.0.2:{port}", **{"loopback": True, **settings})
 
 
 async def list_answers(port: int) -> list[str]:
@@ -280,7 +280,11 @@ async def test_another_server_on_loopback_hinders_neither_a_start_nor_an_undrain
 async def test_loopback_gives_way_to_a_new_listener(tmp_path: Path) -> None:
     port = find_port(set())
     async with opened(tmp_path, on_two_addresses(port)) as listeners:
-        await change(listeners, on_two_addresses(port, loopback=False), section("local", f"127.0.0.1:{port}"))
+        await change(
+            listeners,
+            on_two_addresses(port, loopback=False),
+            section("local", f"127.0.0.1:{port}", when_drained="reply"),
+        )
         listeners.drain(True)
         assert await list_answers(port) == ["421", "refused"]
 
@@ -312,7 +316,7 @@ async def test_an_idle_session_does_not_hold_up_a_refusing_drain(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener_socket, "DRAIN_GRACE_S", 0)
-    async with opened(tmp_path, section(when_drained="refuse")) as listeners:
+    async with opened(tmp_path, section()) as listeners:
         client = await (await dial(listeners.bound["smtp"])).hello()
         listeners.drain(True)
         assert (await client.reply()).startswith("421 ")

@@ -15,7 +15,7 @@ CLOSING = "421 4.3.2 relay.test is closing"
 
 @pytest.mark.rfc("5321 3.1")
 async def test_a_new_client_is_sent_elsewhere(tmp_path: Path) -> None:
-    async with open_listener(tmp_path) as door:
+    async with open_listener(tmp_path, when_drained="reply") as door:
         door.listener.drain(True)
         client = await door.dial()
         assert await client.reply() == DRAINED
@@ -26,7 +26,7 @@ async def test_a_new_client_is_sent_elsewhere(tmp_path: Path) -> None:
 
 @pytest.mark.rfc("5321 3.8a")
 async def test_a_session_that_waits_ends_at_once(tmp_path: Path) -> None:
-    async with open_listener(tmp_path) as door:
+    async with open_listener(tmp_path, when_drained="reply") as door:
         client = await door.client()
         assert door.listener.session_count == 1
         door.listener.drain(True)
@@ -36,7 +36,7 @@ async def test_a_session_that_waits_ends_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_transaction_that_is_open_comes_to_its_end(tmp_path: Path) -> None:
-    async with open_listener(tmp_path) as door:
+    async with open_listener(tmp_path, when_drained="reply") as door:
         client = await door.client()
         await client.say("MAIL FROM:<a@b.c>")
         door.listener.drain(True)
@@ -51,7 +51,7 @@ async def test_a_transaction_that_is_open_comes_to_its_end(tmp_path: Path) -> No
 
 
 async def test_a_transaction_that_is_given_up_ends_the_session(tmp_path: Path) -> None:
-    async with open_listener(tmp_path) as door:
+    async with open_listener(tmp_path, when_drained="reply") as door:
         client = await door.client()
         await client.say("MAIL FROM:<a@b.c>")
         door.listener.drain(True)
@@ -60,7 +60,7 @@ async def test_a_transaction_that_is_given_up_ends_the_session(tmp_path: Path) -
 
 
 async def test_after_the_drain_an_open_session_goes_on(tmp_path: Path) -> None:
-    async with open_listener(tmp_path) as door:
+    async with open_listener(tmp_path, when_drained="reply") as door:
         client = await door.client()
         await client.say("MAIL FROM:<a@b.c>")
         door.listener.drain(True)
@@ -70,7 +70,7 @@ async def test_after_the_drain_an_open_session_goes_on(tmp_path: Path) -> None:
 
 
 async def test_a_client_that_was_accepted_but_not_yet_greeted_is_sent_elsewhere(tmp_path: Path) -> None:
-    async with open_listener(tmp_path) as door:
+    async with open_listener(tmp_path, when_drained="reply") as door:
         listening = door.listener
         begin = listening._begin
         listening._begin = lambda *arguments: door.listener.drain(True) or begin(*arguments)

@@ -76,7 +76,7 @@ async def test_a_line_that_grows_too_long_is_folded(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lines", [1, INLINE_BYTES_MAX])
-@pytest.mark.parametrize("settings", [{"add_missing_headers": True}, {"remove_bcc": True}])
+@pytest.mark.parametrize("settings", [{"add_missing_headers": True}, {}])
 async def test_bcc_is_removed(tmp_path: Path, settings: dict[str, bool], lines: int) -> None:
     body = b"\r\n" + b"..Bcc: stays\r\n" * lines
     async with open_listener(tmp_path, **settings) as door:
@@ -96,6 +96,27 @@ async def test_sinks_see_the_fields_that_are_added(tmp_path: Path, sender: str, 
     shared = SharedListenerOptions(HOSTNAME, QUEUE, sinks=chain_of(tmp_path, {"use": f"{__name__}:WantsFields"}))
     async with open_listener(tmp_path, shared, add_missing_headers=True, remove_bcc=False) as door:
         assert (await submit(door, b"text\r\n", sender)).startswith(f"From: {author}\r\nDate: ".encode())
+
+
+async def test_the_rest_of_an_odd_header_stays_when_bcc_is_removed(tmp_path: Path) -> None:
+    odd = b"X-Spaced : as written\r\nnot a field\r\n"
+    async with open_listener(tmp_path) as door:
+        assert await submit(door, b"Bcc: a@x\r\n" + odd + b"Bcc: b@x\r\n\r\nx\r\n") == odd + b"\r\nx\r\n"
+
+
+@pytest.mark.parametrize("prefix", [b"\xef\xbb\xbf", b"From root Mon Jan  4 09:00:00 2027\r\n"])
+async def test_a_prefix_does_not_hide_the_header(tmp_path: Path, prefix: bytes) -> None:
+    async with open_listener(tmp_path) as door:
+        assert await submit(door, prefix + b"Bcc: a@x\r\n" + WHOLE + b"\r\n") == WHOLE + b"\r\n"
+        assert await submit(door, prefix + b"only text\r\n") == prefix + b"only text\r\n"
+
+
+@pytest.mark.parametrize("start", [b" ", b"\t", b". "])
+@pytest.mark.parametrize("settings", [{}, {"allow_networks": [], "relay_domains": ["example.org"]}])
+async def test_an_indented_first_line_stays_text(tmp_path: Path, settings: dict[str, list[str]], start: bytes) -> None:
+    text = start + b"(authenticated as boss)\r\n\r\nx\r\n"
+    async with open_listener(tmp_path, **settings) as door:
+        assert await submit(door, text) == b"\r\n" + text
 
 
 async def test_bcc_can_be_kept(tmp_path: Path) -> None:
