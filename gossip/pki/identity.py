@@ -5,6 +5,7 @@ cluster's authority let this key in. The same key signs advertisements and secur
 
     SAN URI   smtpmesh://CLUSTER/NODE_ID      checked on accept and on dial
     SAN DNS   NODE_ID.smtpmesh                what TLS libraries compare when dialling
+    SAN URI   smtpmesh:program                only for a client of the admin service, which cannot be a node
 
 Keys are ECDSA P-256: gRPC's TLS refuses certificates with Ed25519 keys.
 
@@ -50,6 +51,8 @@ from gossip.pki.certificates import (
 from gossip.pki.revocation import SIGNATURE_BYTES_MAX, Revocation
 
 SCHEME = "smtpmesh"
+PROGRAM = x509.UniformResourceIdentifier(f"{SCHEME}:program")
+"""The mark of a program's certificate. It is one of the names, because every renewal copies those."""
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 825
 AUTHORITIES_MAX = 16
@@ -109,6 +112,8 @@ class Member:
     key: ec.EllipticCurvePublicKey
     not_after: datetime
     """When membership ends (aware UTC): the earlier of the certificate's own end and its authority's."""
+    is_program: bool = False
+    """True for a client of the admin service."""
 
     def verify(self, signature: bytes, message: bytes) -> bool:
         """Return True if the signature was made with this member's key."""
@@ -169,7 +174,8 @@ class TrustBundle:
             raise IdentityError("the certificate's key is not ECDSA")
         node_id = _check_names(certificate, self.cluster)
         not_after = min(certificate.not_valid_after_utc, max(ends))
-        return Member(node_id, common_name(certificate), certificate_der, key, not_after)
+        is_program = PROGRAM.value in uris_of(certificate)
+        return Member(node_id, common_name(certificate), certificate_der, key, not_after, is_program)
 
     def check_issued(self, certificate_der: bytes) -> x509.Certificate:
         """Parse a certificate. Raises IdentityError unless one of these authorities signed it; expiry is ignored."""
@@ -270,7 +276,12 @@ class Authority:
         `hosts` are further DNS names.
         """
         key = ec.generate_private_key(ec.SECP256R1())
-        return self._admit(name, key.public_key(), hosts, at, days), key_pem_of(key)
+        return self._admit(name, key.public_key(), list(map(x509.DNSName, hosts)), at, days), key_pem_of(key)
+
+    def issue_for_program(self, name: str, *, at: datetime, days: int = CERTIFICATE_DAYS) -> tuple[bytes, bytes]:
+        """Return (certificate, key) as `issue` does, but for a client of the admin service."""
+        key = ec.generate_private_key(ec.SECP256R1())
+        return self._admit(name, key.public_key(), [PROGRAM], at, days), key_pem_of(key)
 
     def derive(self, name: str, *, at: datetime) -> tuple[bytes, bytes]:
         """Return (certificate, key) as `issue` does, but with a key that is always the same for one name.
@@ -295,13 +306,15 @@ class Authority:
             raise IdentityError("the key is not ECDSA P-256")
         return self._admit(name, key, (), at, days)
 
-    def _admit(self, name: str, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], at: datetime, days: int) -> bytes:
-        """Issue a PEM certificate whose alternative names are the node id of `key` and the `hosts`."""
+    def _admit(
+        self, name: str, key: ec.EllipticCurvePublicKey, further: Sequence[x509.GeneralName], at: datetime, days: int
+    ) -> bytes:
+        """Issue a PEM certificate whose alternative names are the node id of `key` and the `further` ones."""
         node_id = id_of_key(key)
         names: list[x509.GeneralName] = [
             x509.UniformResourceIdentifier(f"{SCHEME}://{self.cluster}/{node_id}"),
             x509.DNSName(server_name(node_id)),
-            *(x509.DNSName(host) for host in hosts),
+            *further,
         ]
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         return self._certify(subject, key, x509.SubjectAlternativeName(names), at, days)
@@ -340,15 +353,13 @@ class Authority:
         at: datetime,
         days: int,
     ) -> bytes:
+        as_server = [] if PROGRAM in names else [ExtendedKeyUsageOID.SERVER_AUTH]
         certificate = (
             certificate_builder(subject, self._certificate.subject, key, at, days)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(key_usage(authority=False), critical=True)
             .add_extension(names, critical=False)
-            .add_extension(
-                x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
-                critical=False,
-            )
+            .add_extension(x509.ExtendedKeyUsage([*as_server, ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
             .sign(self._key, hashes.SHA256())
         )
@@ -377,7 +388,15 @@ class Identity:
 
     @classmethod
     def load(cls, ca: Path, certificate: Path, key: Path) -> Identity:
-        """Read and check the three files. Raises IdentityError, which names the file and says how to fix it."""
+        """Read and check a node's three files. Raises IdentityError, which names the file and says how to fix it."""
+        identity = cls.load_caller(ca, certificate, key)
+        if identity.caller(identity.certificate_der, at=datetime.now(UTC)).is_program:
+            raise IdentityError(f"{certificate} is a program's certificate; a node gets its own with `smtpmesh join`")
+        return identity
+
+    @classmethod
+    def load_caller(cls, ca: Path, certificate: Path, key: Path) -> Identity:
+        """Do what `load` does for a caller of the admin service, which is a node or a program."""
         trust = TrustBundle.load(ca)
         own = _load_certificate(certificate)
         private = _load_key(key)
@@ -387,7 +406,7 @@ class Identity:
             raise IdentityError(f"{key} is not the key of {certificate}; issue both together with `smtpmesh init`")
         identity = cls(trust.pem, certificate.read_bytes(), key.read_bytes())
         try:
-            identity.member(identity.certificate_der, at=datetime.now(UTC))
+            identity.caller(identity.certificate_der, at=datetime.now(UTC))
         except IdentityError as error:
             raise IdentityError(f"{certificate} does not fit {ca}: {error}") from error
         return identity
@@ -433,7 +452,14 @@ class Identity:
         return self._key.sign(message, SIGNATURE)
 
     def member(self, certificate_der: bytes, *, at: datetime) -> Member:
-        """Check a certificate and return the member that it identifies.
+        """Check a certificate as `caller` does, and return its node. Raises IdentityError for a program's."""
+        member = self.caller(certificate_der, at=at)
+        if member.is_program:
+            raise IdentityError(f"{member.name} has a program's certificate, which is only for the admin service")
+        return member
+
+    def caller(self, certificate_der: bytes, *, at: datetime) -> Member:
+        """Check a certificate and return the node or the program that it identifies.
 
         Raises IdentityError if it is from another authority or cluster, has expired, or names the wrong node id. Raises
         RevokedError if it is valid but its node was revoked.

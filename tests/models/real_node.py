@@ -77,7 +77,8 @@ class RealNode:
         self.identities = {}
         for name in ("relay", *CALLERS):
             authority = self._authorities[{"stranger": "foreign", "elder": "old"}.get(name, "new")]
-            certificate, key = authority.issue(name, at=at, days=1 if name == "expired" else 365)
+            issue_pair = authority.issue_for_program if name in ("sue", "tom") else authority.issue
+            certificate, key = issue_pair(name, at=at, days=1 if name == "expired" else 365)
             self.identities[name] = Identity(authority.certificate_pem, certificate, key)
         self.write("node.crt", self.identities["relay"].certificate_pem.decode())
         self.write("node.key", self.identities["relay"].key_pem.decode())

@@ -32,7 +32,7 @@ class Caller:
     node_id: str = ""
     name: str = ""
     runs_node: bool = False
-    """False for a program, whose certificate looks like that of a node."""
+    """False for a program, and for a node that has never joined the gossip."""
     is_for_reader: bool = False
     """True if the caller forwards the call of somebody who may only read."""
     is_for_mail_reader: bool = False

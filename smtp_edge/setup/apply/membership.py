@@ -43,7 +43,8 @@ class Membership:
         """Return the member that has signed a challenge, or None if no node of this cluster has."""
         with contextlib.suppress(IdentityError):
             member = self._trust.member(certificate, at=datetime.now(UTC))
-            return member if member.verify(signature, SIGNED_BEFORE + challenge) else None
+            if not member.is_program and member.verify(signature, SIGNED_BEFORE + challenge):
+                return member
         return None
 
     def find_objection(self, member: Member, *, is_named: bool) -> str:

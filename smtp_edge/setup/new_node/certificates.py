@@ -145,7 +145,7 @@ def issue_for_client(folder: Path, parent: Path, name: str, *, at: datetime, day
     for path in (folder / "ca.crt", folder / "node.crt", folder / "node.key"):
         if os.path.lexists(path):
             raise ProvisionError(f"{path} exists; nothing was written. `smtpmesh renew` renews a certificate")
-    certificate, key = authority.issue(name, at=at, days=days)
+    certificate, key = authority.issue_for_program(name, at=at, days=days)
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         with for_owner_of(folder):

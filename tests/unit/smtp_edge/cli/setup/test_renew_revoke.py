@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip.pki.identity import Authority, Identity
+from gossip.pki.identity import Authority, Identity, IdentityError
 from gossip.pki.revocation_files import load_revocations
 from smtp_edge.config.load import load_configuration
 from smtp_edge.setup.new_node import certificates
@@ -268,7 +268,20 @@ def test_a_client_gets_a_certificate_and_nothing_else(first: Path) -> None:
     assert run("client-certificate", robot, "--from", first).exit_code == 0
     before = contents(robot)
     assert sorted(before) == ["ca.crt", "node.crt", "node.key"]
-    assert identity(first).member(identity(robot).certificate_der, at=datetime.now(UTC)).name == "robot"
     assert "exists" in run("client-certificate", robot, "--from", first).stderr
     assert "--name" in run("client-certificate", first.parent / "a b", "--from", first).stderr
     assert contents(robot) == before
+
+
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_programs_certificate_is_only_for_the_admin_service(first: Path, is_renewed: bool) -> None:
+    robot = first.parent / "robot"
+    assert run("client-certificate", robot, "--from", first).exit_code == 0
+    if is_renewed:
+        assert run("renew", robot, "--from", first).exit_code == 0
+    shown = Identity.load_caller(robot / "ca.crt", robot / "node.crt", robot / "node.key").certificate_der
+    assert identity(first).caller(shown, at=datetime.now(UTC)).name == "robot"
+    with pytest.raises(IdentityError, match="only for the admin service"):
+        identity(first).member(shown, at=datetime.now(UTC))
+    with pytest.raises(IdentityError, match="is a program's certificate"):
+        identity(robot)
