@@ -1,7 +1,8 @@
 """Checks the passwords of SMTP clients against a file of `user:hash` lines. Hashing runs in a thread.
 
 Hashes are those of `smtpmesh hash-password` (scrypt, RFC 7914) and of `password_hashes`. More fields may follow, as in
-/etc/shadow and in a passwd-file of Dovecot. Of these only the eighth is read, because it can close the account.
+/etc/shadow and in a passwd-file of Dovecot. Of these only the eighth is read, because it can close the account or
+restrict it to some networks.
 
 The file is read again when it changes.
 """
@@ -17,12 +18,15 @@ import os
 import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.password_hashes import Check, parse_hash
 from smtp_edge.config.tables import TableError, clean_table, load_table, split_lines
+from smtp_edge.config.values.networks import parse_address
 from smtp_edge.envelope import Client
 
 T = TypeVar("T")
@@ -46,16 +50,31 @@ VERIFICATIONS_MAX = 4
 """Most simultaneous verifications, so that password guessing cannot use up the processor time that mail needs."""
 
 
+FAULTS_SHOWN_MAX = 10
 USERS_MAX = 100_000
 USER_CHARACTERS_MAX = 255
 _USER = re.compile(r"[^\s#:]([^:]*[^\s:])?")
+_NETWORKS = re.compile(r"(?<![^\s:])allow_nets\b=?(\S*)", re.IGNORECASE)
+_REAL_NETWORKS = re.compile(r"(?<![^\s:])allow_real_nets\b", re.IGNORECASE)
 
 
 class Account(NamedTuple):
-    """A user's hash, and the Unix time from which the user cannot log in."""
+    """A user's hash, and when and from where the user can log in."""
 
     hashed: str
     closes_s: float = math.inf
+    """The Unix time from which the user cannot log in."""
+    networks: tuple[IPv4Network | IPv6Network, ...] | None = None
+    """Dovecot's `allow_nets`, or None if the user may log in from anywhere."""
+    fault: str = ""
+    """Why the line's restrictions cannot be obeyed. The user is then locked."""
+
+    def admits(self, client: Client, now: float) -> bool:
+        """Return True if the user may log in from a client's address."""
+        if self.fault or now >= self.closes_s:
+            return False
+        address = parse_address(client.address)
+        return self.networks is None or (address is not None and any(address in item for item in self.networks))
 
 
 class _Users(NamedTuple):
@@ -86,6 +105,7 @@ class UsersFile(Authenticator):
     def __init__(self, path: Path, now: Callable[[], float] = time.time) -> None:
         """Read the file. Raises AuthError for a line that is not `user:hash`."""
         self._users = self.watch_files(lambda: _load_with_decoys(path), path)
+        self._users.find_warning = lambda users: _describe_faults(path, users.accounts)
         self._seed = os.urandom(16)
         self._now = now
         self._slots = asyncio.Semaphore(VERIFICATIONS_MAX)
@@ -95,7 +115,7 @@ class UsersFile(Authenticator):
     async def verify(self, user: str, password: str, client: Client) -> str | None:
         """Return the user's name if the password is right, else None. An unknown user takes just as long."""
         account = self._users.value.accounts.get(user)
-        hashed = account.hashed if account and self._now() < account.closes_s else None
+        hashed = account.hashed if account and account.admits(client, self._now()) else None
         proof = hmac.digest(self._seed, f"{hashed}\0{password}".encode(), "sha256")
         async with self._slots:  # also for the quick comparison, or guesses could be tested without a bound
             if hmac.compare_digest(self._proofs.get(user, b""), proof):
@@ -121,6 +141,14 @@ def _load_with_decoys(path: Path) -> _Users:
     accounts = read_users(path)
     hashes = tuple(account.hashed for account in accounts.values())
     return _Users(accounts, decoys=hashes or (hash_password(""),))
+
+
+def _describe_faults(path: Path, accounts: dict[str, Account]) -> str:
+    """Return a warning about the users who are locked because their lines cannot be obeyed, or an empty string."""
+    faults = [f"{user} cannot log in, because {account.fault}" for user, account in accounts.items() if account.fault]
+    if len(faults) > FAULTS_SHOWN_MAX:
+        faults[FAULTS_SHOWN_MAX:] = [f"{len(faults) - FAULTS_SHOWN_MAX} more cannot either"]
+    return f"{path}: {'; '.join(faults)}" if faults else ""
 
 
 def read_users(path: Path) -> dict[str, Account]:
@@ -173,8 +201,29 @@ def _parse_users(text: str) -> dict[str, Account]:
         except ValueError as error:
             reason = "" if hashed.startswith(f"{SCHEME}$") else f" ({error})"
             raise line.refuse(f"expected user:hash; make one: smtpmesh hash-password{reason}") from error
-        accounts[user] = Account(hashed, _parse_closing("".join(fields[5:])))
+        accounts[user] = _build_account(hashed, "".join(fields[5:]))
     return accounts
+
+
+def _build_account(hashed: str, eighth_field: str) -> Account:
+    try:
+        return Account(hashed, _parse_closing(eighth_field), _parse_networks(eighth_field))
+    except ValueError as error:
+        return Account(hashed, fault=str(error))
+
+
+def _parse_networks(text: str) -> tuple[IPv4Network | IPv6Network, ...] | None:
+    """Return the networks of `allow_nets` among Dovecot's extra fields, or None without it. Raises ValueError."""
+    if _REAL_NETWORKS.search(text):
+        raise ValueError("allow_real_nets is not supported; write allow_nets")
+    values = _NETWORKS.findall(text)
+    if not values:
+        return None
+    with suppress(ValueError):
+        (value,) = values
+        words = [word for word in value.split(",") if word != "local"]  # Dovecot's word for a client without an address
+        return tuple(ip_network(word, strict=False) for word in words)
+    raise ValueError("allow_nets cannot be read; write it once and without blanks, as allow_nets=192.0.2.0/24,::1")
 
 
 def _parse_closing(text: str) -> float:

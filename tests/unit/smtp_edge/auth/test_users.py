@@ -186,3 +186,47 @@ def test_an_authenticator_that_cannot_be_loaded_is_refused_with_the_reason(
 ) -> None:
     with pytest.raises(AuthError, match=text):
         load_authenticator(parse_section(AuthSettings, {"name": "x", **section}))
+
+
+@pytest.mark.parametrize(
+    ("extra", "address", "is_admitted"),
+    [
+        ("allow_nets=192.0.2.0/28", "192.0.2.7", True),
+        ("allow_nets=192.0.2.0/28", "192.0.2.17", False),
+        ("allow_nets=192.0.2.9/28", "::ffff:192.0.2.7", True),
+        ("userdb_mail=maildir:~/mail allow_nets=local,2001:db8::/32,192.0.2.7 x=y", "2001:db8::1", True),
+        ("userdb_mail=maildir:~/mail allow_nets=local,2001:db8::/32,192.0.2.7 x=y", "2001:db9::1", False),
+        ("allow_nets=local", "127.0.0.1", False),
+        ("allow_nets=0.0.0.0/0", "", False),
+        ("allow_nets=192.0.2.7 nologin", "192.0.2.7", False),
+    ],
+)
+async def test_allow_nets_admits_a_user_only_from_its_networks(
+    tmp_path: Path, extra: str, address: str, is_admitted: bool
+) -> None:
+    users = UsersFile(write(tmp_path, f"sue:{{PLAIN}}x::::::{extra}\n"))
+    assert await users.verify("sue", "x", Client(address)) == ("sue" if is_admitted else None)
+    assert users.list_file_warnings() == []
+
+
+async def test_a_login_from_inside_the_networks_is_not_remembered_for_outside(tmp_path: Path) -> None:
+    users = UsersFile(write(tmp_path, "sue:{PLAIN}x::::::allow_nets=192.0.2.7\n"))
+    assert [await users.verify("sue", "x", client) for client in (CLIENT, Client("192.0.2.8"))] == ["sue", None]
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        "allow_real_nets=192.0.2.7",
+        "allow_nets=192.0.2.7,office",
+        "allow_nets=192.0.2.7, 192.0.2.8",
+        "allow_nets = 192.0.2.7",
+        "allow_nets=",
+        "allow_nets=192.0.2.7 allow_nets=192.0.2.8",
+    ],
+)
+async def test_networks_that_cannot_be_obeyed_lock_that_one_user(tmp_path: Path, extra: str) -> None:
+    users = UsersFile(write(tmp_path, f"sue:{{PLAIN}}x::::::{extra}\nann:{{PLAIN}}x\n"))
+    assert [await users.verify(name, "x", CLIENT) for name in ("sue", "ann")] == [None, "ann"]
+    (warning,) = users.list_file_warnings()
+    assert "sue cannot log in, because allow_" in warning
