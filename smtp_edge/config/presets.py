@@ -1,4 +1,4 @@
-"""Fills in the keys that a [[smart_host]] section leaves out from the preset of its `provider` or its API."""
+"""Fills in the keys that a [[smart_host]] section leaves out from its login, its `provider` or its API."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def apply_preset(host: SmartHostSettings) -> SmartHostSettings:
     if host.is_api:
         return _apply_api_preset(host)
     if not host.provider:
-        return host
+        return _protect_login(host)
     provider = PROVIDERS[host.provider]
     implicit = host.tls == "implicit" if "tls" in host.given else host.port in IMPLICIT_TLS_PORTS
     preset = {
@@ -41,6 +41,14 @@ def apply_preset(host: SmartHostSettings) -> SmartHostSettings:
     unused = {"host", "user"} if host.elsewhere else set()
     values = {key: value for key, value in preset.items() if key not in host.given | unused}
     return replace(host, **values, given=host.given.union(values))
+
+
+def _protect_login(host: SmartHostSettings) -> SmartHostSettings:
+    """Return a smart host with verified TLS if it logs in at another machine, and the file makes no other choice."""
+    has_choice = "tls" in host.given or host.password_without_tls
+    if has_choice or not (host.user and host.is_on_another_machine):
+        return host
+    return replace(host, tls="implicit" if host.port in IMPLICIT_TLS_PORTS else "starttls")
 
 
 def _apply_api_preset(host: SmartHostSettings) -> SmartHostSettings:

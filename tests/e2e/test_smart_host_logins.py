@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from base64 import b64encode
 from pathlib import Path
 
@@ -81,3 +82,23 @@ async def test_a_reload_ends_the_pause_when_only_the_password_file_has_changed(f
             assert (await asyncio.to_thread(smtpmesh, relay, "reload")).returncode == 0
             await asyncio.to_thread(wait_until, lambda: bool(server.seen.bodies), 60, "the message arrives")
         assert server.seen.said("AUTH")[-1] == "AUTH PLAIN " + b64encode(b"\0sue\0 right").decode()
+
+
+async def test_an_unverified_host_gets_no_login_until_the_line_from_health_is_written(folder: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(issue("self-signed").write(folder / "host.pem"))
+    (password := folder / "password").write_text("secret\n")
+    async with smtp_server(Script(keywords=("STARTTLS", "AUTH PLAIN"), context=context)) as server:
+        with Cluster(folder / "c", relays=("A",), hosts=(), external={"k": server.port}) as cluster:
+            relay = cluster.relays["relay A"]
+            # Linux takes this address for the machine itself, but it is not one of loopback.
+            relay.config.write_text(relay.config.read_text().replace('host = "127.0.0.1"', 'host = "0.0.0.0"'))
+            add_keys(relay, f'user = "sue"\npassword_file = "{password}"')
+            cluster.start()
+            assert (await asyncio.to_thread(send, relay, MAIL))[0] == 250
+            line = 'tls = "encrypted"'
+            await asyncio.to_thread(wait_until, lambda: line in smtpmesh(relay, "health").stdout, 60, "the advice")
+            assert server.seen.said("AUTH") + server.seen.said("MAIL") == []
+            add_keys(relay, line)
+            assert (await asyncio.to_thread(smtpmesh, relay, "reload")).returncode == 0
+            await asyncio.to_thread(wait_until, lambda: bool(server.seen.bodies), 60, "the message arrives")

@@ -231,7 +231,7 @@ def test_follow_on_errors_of_a_mistake_are_not_reported(node: Path) -> None:
         ('allow_networks = ["127.0.0.0/8"]', "", "listener smtp (127.0.0.1:2525) accepts no mail: set allow_networks, relay_domains or auth_users"),
         ('["127.0.0.0/8"]', '["0.0.0.0/0"]', "listener smtp (127.0.0.1:2525) is an open relay: allow_networks contains every address"),
         ('[[listener]]\nallow_networks = ["127.0.0.0/8"]', "", "listener smtp (127.0.0.1:2525) accepts no mail: set allow_networks, relay_domains or auth_users"),
-        ("[[smart_host]]", '[dsn]\nauthor = "a@b.test"\n[[smart_host]]\nuser = "u"\npassword_file = "ca.crt"', 'smart host up: with tls = "opportunistic" any server that answers gets the password; "starttls" and "implicit" verify the server first'),
+        ("[[smart_host]]", '[dsn]\nauthor = "a@b.test"\n[[smart_host]]\ntls = "opportunistic"\nuser = "u"\npassword_file = "ca.crt"', 'smart host up: with tls = "opportunistic" any server that answers gets the password; "starttls" and "implicit" verify the server first'),
         ("[node]", "[[smart_host]]\nname = 'x'\nhost = 'x'\n[node]", "smart host x is not used by any route"),
         ("[[route]]", '[[route]]\nname = "all"\nvia = ["up"]\n[[route]]', "route default never matches *: route all matches it first"),
     ],
