@@ -86,14 +86,14 @@ T = TypeVar("T")
     "users",
     multiple=True,
     metavar="USER",
-    help="Log in at the smart hosts as this user. Repeat to give each host its own user and password.",
+    help='Log in at the smart host as this user. Repeat for each host, unless all are in one domain; "" is no login.',
 )
 @click.option(
     "--smart-host-password-file",
     "password_files",
     multiple=True,
     type=EXISTING_FILE,
-    help="File with each user's password, which is copied. [default: SMTPMESH_SMART_HOST_PASSWORD, else ask]",
+    help="File with each user's password, to copy. [default: SMTPMESH_SMART_HOST_PASSWORD for the first, else ask]",
 )
 @click.option(
     "--smart-host-tls",
@@ -310,15 +310,17 @@ def _plan_exits(
     hosts: Sequence[str], users: Sequence[str], password_files: Sequence[Path], tls: str
 ) -> tuple[str, dict[str, bytes]]:
     """Return the sections for the smart hosts of `init`, and the contents of their password files by name."""
-    from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits
+    from smtp_edge.setup.new_node.new_configuration import SmartHostLogin, build_exits, may_share_password
     from smtp_edge.setup.new_node.node_plan import PASSWORD_FILE
 
     if len(users) != len(hosts):  # as with other options, the last one counts
         users = users[-1:]
         password_files = password_files[-1:]
+        if any(users) and not all(may_share_password(hosts[0], host) for host in hosts):
+            raise click.UsageError("give --smart-host-user once for each host, so that none gets another's password")
     _check_login_options(hosts, users, password_files, tls)
     logins = []
-    passwords = {}
+    passwords: dict[str, bytes] = {}
     for number, user in enumerate(users or [""]):
         name = number_file(Path(PASSWORD_FILE), number + 1).name if user else ""
         logins.append(SmartHostLogin(user, name, tls))
@@ -326,7 +328,7 @@ def _plan_exits(
             prompt = f"Password at {hosts[number]}" if len(users) > 1 else "Password"
             # Counted from the end, so that the last file is used if one user has several.
             path = password_files[number - len(users)] if password_files else None
-            passwords[name] = _read_password(path, prompt).encode()
+            passwords[name] = _read_password(path, prompt, from_variable=not passwords).encode()
     return build_exits(hosts, logins if len(logins) > 1 else logins * len(hosts)), passwords
 
 

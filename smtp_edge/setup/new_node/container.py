@@ -26,7 +26,13 @@ from smtp_edge.config.values.problem import find_meant
 from smtp_edge.config.values.table_names import split_names
 from smtp_edge.setup.new_node.canary_section import build_canary_keys, complete_imap_url
 from smtp_edge.setup.new_node.certificates import renew_node
-from smtp_edge.setup.new_node.new_configuration import ChosenProvider, SmartHostLogin, build_exits, build_provider_exits
+from smtp_edge.setup.new_node.new_configuration import (
+    ChosenProvider,
+    SmartHostLogin,
+    build_exits,
+    build_provider_exits,
+    may_share_password,
+)
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 
 PREFIX = "SMTPMESH_"
@@ -213,23 +219,39 @@ def _build_exits(environment: Mapping[str, str], secrets: dict[str, str]) -> str
     if providers := read_providers(environment):
         if hosts:
             raise ValueError(f"set either {PREFIX}PROVIDERS or {PREFIX}SMART_HOSTS")
-        logins = [_read_login(environment, number, secrets, chosen) for number, chosen in enumerate(providers, 1)]
+        logins = [
+            _read_login(environment, number, secrets, chosen, shares_password=number == 1)
+            for number, chosen in enumerate(providers, 1)
+        ]
         return build_provider_exits(providers, logins)
     if not hosts:
         raise ValueError(f"{PREFIX}SMART_HOSTS names no host; write smtp.example.net:587, or mx for direct delivery")
     if hosts == ["mx"]:
         return '[[route]]\nname = "default"\ndomains = ["*"]\nvia = ["mx"]\n'
-    logins = [_read_login(environment, number, secrets) for number in range(1, len(hosts) + 1)]
-    return build_exits(hosts, logins, source=f"{PREFIX}SMART_HOSTS")
+    source = f"{PREFIX}SMART_HOSTS"
+    logins = [
+        _read_login(environment, number, secrets, shares_password=may_share_password(hosts[0], host, source=source))
+        for number, host in enumerate(hosts, 1)
+    ]
+    return build_exits(hosts, logins, source=source)
 
 
 def _read_login(
-    environment: Mapping[str, str], number: int, secrets: dict[str, str], provider: ChosenProvider | None = None
+    environment: Mapping[str, str],
+    number: int,
+    secrets: dict[str, str],
+    provider: ChosenProvider | None = None,
+    *,
+    shares_password: bool,
 ) -> SmartHostLogin:
-    """Return the login at one smart host, counted from 1. A password that is not in a file is added to `secrets`."""
+    """Return the login at one smart host, counted from 1. A password that is not in a file is added to `secrets`.
+
+    The password without a number is that of the first host. Only a host that `shares_password` may get it.
+    """
     user, password, tls, ca = (_choose_variable(environment, name, number) for name in _HOST_VARIABLES)
-    if provider and number > 1:  # one provider must not get the password for another
+    if provider and number > 1:
         user = f"SMART_HOST_USER_{number}"
+    if not shares_password:
         password = f"SMART_HOST_PASSWORD_{number}"
     password_file = _provide_password(environment, password, f"smart-host-{number}.secret", secrets)
     name, level = (read_variable(environment, PREFIX + variable) for variable in (user, tls))

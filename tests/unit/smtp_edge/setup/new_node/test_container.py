@@ -154,3 +154,46 @@ def test_variables_set_up_canaries_as_init_does(tmp_path: Path) -> None:
     assert canary.password_file.read_text() == "secret"
     with pytest.raises(ProvisionError, match="SMTPMESH_CANARY_PASSWORD must be set together"):
         configure(tmp_path, **mailbox)
+
+
+LOGIN = {"SMART_HOST_USER": "u", "SMART_HOST_PASSWORD": "p"}
+
+
+@pytest.mark.parametrize("second_user", [{}, {"SMART_HOST_USER_2": "v"}])
+@pytest.mark.parametrize(
+    "hosts", ["smtp.a.example smtp.b.example", "a.example b.example", "one.co.uk two.co.uk", "192.0.2.1 193.0.2.1"]
+)
+def test_a_password_is_not_given_to_another_provider(tmp_path: Path, hosts: str, second_user: dict[str, str]) -> None:
+    with pytest.raises(ProvisionError, match="SMTPMESH_SMART_HOST_PASSWORD_2 must be set"):
+        configure(tmp_path, SMART_HOSTS=hosts, **LOGIN, **second_user)
+    options = [word for host in hosts.split() for word in ("--smart-host", host)]
+    result = CliRunner().invoke(init, [str(tmp_path / "mx1"), *options, "--smart-host-user", "u"], input="p\n")
+    assert "--smart-host-user once for each host" in result.stderr
+
+
+@pytest.mark.parametrize("hosts", ["smtp1.a.example SMTP2.a.example.", "192.0.2.1:587 192.0.2.1:2587"])
+def test_the_servers_of_one_provider_share_a_password(tmp_path: Path, hosts: str) -> None:
+    settings = configure(tmp_path, SMART_HOSTS=hosts, **LOGIN)
+    assert [host.password_file.read_text() for host in settings.smart_host] == ["p", "p"]
+
+
+def test_a_second_host_may_have_no_login(tmp_path: Path) -> None:
+    _, second = configure(tmp_path, SMART_HOSTS="a.example b.example", SMART_HOST_USER_2="", **LOGIN).smart_host
+    assert (second.user, second.password_file) == ("", None)
+
+
+def test_init_takes_only_the_first_password_from_the_environment(tmp_path: Path) -> None:
+    options = [
+        "--smart-host",
+        "a.example",
+        "--smart-host-user",
+        "a",
+        "--smart-host",
+        "b.example",
+        "--smart-host-user",
+        "b",
+    ]
+    environment = {"SMTPMESH_SMART_HOST_PASSWORD": "one"}
+    CliRunner().invoke(init, [str(tmp_path / "mx1"), *options], input="two\n", env=environment)
+    hosts = load_configuration(tmp_path / "mx1/node.toml")[0].smart_host
+    assert [host.password_file.read_text() for host in hosts] == ["one", "two"]
