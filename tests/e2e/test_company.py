@@ -230,12 +230,16 @@ def test_a_person_outside_subscribes_posts_and_leaves(company, dkim_key, node):
 
     company.send(node, person, "talk-join@lists.example.org", "join")
     company.send(node, person, email.utils.parseaddr(wait_for_mail(1)["From"])[1], "yes")
-    assert wait_for_mail(2)["Subject"] == "Welcome to Talk"
+    assert "have been asked" in wait_for_mail(2).get_payload(decode=True).decode()
+    wait_until(lambda: company.list_stored("ann", f"{person} asks to join"), 30, "the question to the owner")
+    question = email.message_from_bytes(company.list_stored("ann", f"{person} asks to join")[0])
+    company.send(node, "ann@example.org", email.utils.parseaddr(question["From"])[1], "yes")
+    assert wait_for_mail(3)["Subject"] == "Welcome to Talk"
     company.send(node, person, "talk@lists.example.org", "new here")
-    assert wait_for_mail(3)["Reply-To"] == person
+    assert wait_for_mail(4)["Reply-To"] == person
     company.send(node, person, "talk-leave@lists.example.org", "leave")
-    company.send(node, person, email.utils.parseaddr(wait_for_mail(4)["From"])[1], "yes")
-    assert wait_for_mail(5)["Subject"] == "You have left Talk"
+    company.send(node, person, email.utils.parseaddr(wait_for_mail(5)["From"])[1], "yes")
+    assert wait_for_mail(6)["Subject"] == "You have left Talk"
 
 
 def test_the_owner_hears_of_a_post_that_the_provider_refuses(company):

@@ -30,6 +30,7 @@ use = "lists"
 rule = "rcpt to=*@lists.test"
 [sink.with.lists."talk@lists.test"]
 owners = ["owner@people.test"]
+joins = "open"
 [queue]
 retry_first_s = 1
 """

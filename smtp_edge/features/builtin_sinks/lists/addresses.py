@@ -58,8 +58,8 @@ class MailingList:
     """Who can post without approval. Owners always can."""
     others: Literal["hold", "refuse"] = "hold"
     """What happens to the posts of others: `hold` them for the owners, or `refuse` them."""
-    joins: Literal["open", "closed"] = "open"
-    """With `open`, anyone can join. With `closed`, the owners approve new members."""
+    joins: Literal["open", "closed"] = "closed"
+    """With `closed`, the owners approve new members. With `open`, anyone can join. Both confirm the address first."""
     from_list: Literal["strangers", "always", "never"] = "strangers"
     """Whose posts are sent under the list's own From address, with the author in Reply-To.
 

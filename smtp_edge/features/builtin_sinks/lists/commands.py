@@ -2,7 +2,7 @@
 
     command                       who            what it does
     help, info                    anyone         how to, about the list
-    join, leave                   anyone         asks for a confirmation; a closed list asks its owners
+    join, leave                   anyone         asks for a confirmation; a closed list then asks its owners
     confirm TOKEN                 who has it     does what was asked for (also: approve, refuse)
     add ADDRESS, remove ADDRESS   owners         asks that owner for a confirmation, once for all lines of a mail
     members                       owners         who is on it
@@ -86,24 +86,22 @@ def _find_fault(state: State, command: ListCommand, obeyed_count: int, *, owner:
 def _obey_one(state: State, of: MailingList, author: str, command: ListCommand) -> list[Effect]:
     match command.word:
         case "join":
-            return _join(state, of, author)
+            return _join(state, author)
         case "leave" if not state.is_member(author):
             return [("note", author, "no-member")]
         case "leave":
             return [("confirm", "leave", author, author, state.make_token("leave", author))]
         case "confirm":
-            return confirm(state, author, command.argument, command.decision)
+            return confirm(state, of, author, command.argument, command.decision)
         case "members":
             return [("members", author, *state.members())]
     return [("note", author, command.word)]
 
 
-def _join(state: State, of: MailingList, author: str) -> list[Effect]:
-    """Handle a request to join: ask the author to confirm it, or the owners if the list is closed."""
+def _join(state: State, author: str) -> list[Effect]:
+    """Ask the author of a request to join for a confirmation."""
     if state.gets_mail(author):
         return [("note", author, "member")]
-    if of.joins == "closed":
-        return [("ask-owners", author, state.make_token("add", author)), ("note", author, "owners-decide")]
     return [("confirm", "join", author, author, state.make_token("join", author))]
 
 
@@ -117,7 +115,7 @@ def _obey_batches(state: State, author: str, commands: Sequence[ListCommand]) ->
     return effects
 
 
-def confirm(state: State, author: str, token: str, decision: str) -> list[Effect]:
+def confirm(state: State, of: MailingList, author: str, token: str, decision: str) -> list[Effect]:
     """Carry out the pending action, such as a subscription, that `token` confirms.
 
     Return what the list must do next: send notices, or release a held post. The token in the From address of a notice
@@ -133,6 +131,8 @@ def confirm(state: State, author: str, token: str, decision: str) -> list[Effect
         action = decision
     state.remove_token(token)
     match action:
+        case "join" if of.joins == "closed" and not (of.is_owner(argument) or state.is_member(argument)):
+            return [("ask-owners", argument, state.make_token("add", argument)), ("note", argument, "owners-decide")]
         case "join" | "add":
             added = [address for address in argument.split("\n") if not state.gets_mail(address)]
             for address in added:

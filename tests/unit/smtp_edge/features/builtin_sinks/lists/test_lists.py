@@ -17,7 +17,7 @@ import pytest
 from smtp_edge.envelope import own_sender
 from smtp_edge.features.builtin_sinks.lists import held_copy
 from smtp_edge.features.builtin_sinks.lists import sink as sink_module
-from smtp_edge.features.builtin_sinks.lists.addresses import NAME_MAX, ListDirectory, Role
+from smtp_edge.features.builtin_sinks.lists.addresses import NAME_MAX, ListDirectory, MailingList, Role
 from smtp_edge.features.builtin_sinks.lists.bounces import read_bounce
 from smtp_edge.features.builtin_sinks.lists.commands import ANSWERS_MAX
 from smtp_edge.features.builtin_sinks.lists.posts import build_mailto
@@ -35,6 +35,7 @@ class Village:
     """A list, its people, and a clock."""
 
     def __init__(self, folder: Path, **settings: object) -> None:
+        settings.setdefault("joins", "open")
         self.lists = Lists({TALK: {"owners": [OWNER], **settings}})
         self.lists.node = cast("NodeServices", Services(folder))
         self.now = 1_800_000_000.0
@@ -131,14 +132,20 @@ async def test_a_token_counts_once_and_not_for_ever(open_village: Make) -> None:
     assert village.members() == [ANN]
 
 
-async def test_a_closed_list_asks_its_owners(open_village: Make) -> None:
+async def test_a_closed_list_asks_its_owners_once_the_address_is_confirmed(open_village: Make) -> None:
     village = await make_of(open_village, joins="closed")
     await village.write(ANN, "talk-join@l.test")
+    assert village.take(OWNER) == []
+    await village.confirm(ANN)
     (note,) = village.take(ANN)
     assert "owners of the list have been asked" in note.body.decode()
     assert village.members() == []
     await village.confirm(OWNER)
     assert village.members() == [ANN]
+
+
+def test_a_list_is_closed_by_default() -> None:
+    assert MailingList(TALK, (OWNER,)).joins == "closed"
 
 
 async def test_owners_add_and_remove_and_others_may_not(open_village: Make) -> None:
