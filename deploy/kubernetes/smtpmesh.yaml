@@ -1,5 +1,5 @@
 # Rendered from the Helm chart with values.yaml, as docs/deploy.md describes.
-# Sources: 090f36b77b8a3b53
+# Sources: 76d9009867a5fdc6
 ---
 # Source: smtpmesh/templates/network.yaml
 apiVersion: networking.k8s.io/v1

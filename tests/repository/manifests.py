@@ -34,7 +34,12 @@ VALUE_SETS: dict[str, dict[str, Any]] = {
     },
     "postgresql": {
         **_USUAL,
-        "queue": {"postgresql": {"url": "postgresql://smtpmesh@192.0.2.1/postgres", "existingSecret": "database"}},
+        "queue": {
+            "postgresql": {
+                "url": "postgresql://smtpmesh@192.0.2.1/postgres?sslmode=prefer",
+                "existingSecret": "database",
+            }
+        },
     },
     "cert-manager": {
         **_USUAL,

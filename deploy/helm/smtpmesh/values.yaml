@@ -46,7 +46,7 @@ queue:
   labels: {}                # of the volume claims
   annotations: {}
   postgresql:               # with a URL, the pods have no volumes, and the values above are ignored
-    url: ""                 # as postgresql://smtpmesh@db/mail?sslmode=require
+    url: ""                 # as postgresql://smtpmesh@db/mail?sslmode=verify-full
     existingSecret: ""      # its key `password` is that of the database user
 
 # Further sections of cluster.toml. A section with the name of one of the chart's own changes that one; these are the

@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterator
 from difflib import get_close_matches
+from typing import NamedTuple
 
 from smtp_edge.config.tables import Line, TableError, split_postfix_lines
 from smtp_edge.config.values.table_names import split_names
@@ -26,6 +27,21 @@ WITHOUT_EFFECT = frozenset({
 _SETTING = re.compile(r"([^\s=]+)\s*=\s*(.*)", re.ASCII)
 _NAME = re.compile(r"[a-z_]+")
 """Matches a name that a warning may show. Any other may be a password in base64, on a line of its own."""
+
+
+class MissingChoice(NamedTuple):
+    """A setting that a file must have, because Postfix's default would expose a password or trust any server."""
+
+    name: str
+    safe: str
+    """The value that verifies the server."""
+    as_in_postfix: str
+
+    def __str__(self) -> str:
+        return (
+            f"a server on another machine needs the line `{self.name} = {self.safe}`, "
+            f"or `{self.name} = {self.as_in_postfix}` if you trust the network as Postfix does"
+        )
 
 
 class CfFile:
@@ -103,7 +119,7 @@ class CfFile:
             if line.text in self._read:
                 raise line.refuse(f"{line.text} is indented, so it continues the value of the setting before it")
         warnings = list(self._warnings)
-        tls_names = sorted(name for name in self._read if "tls" in name)
+        tls_names = sorted(name for name in self._read if "tls" in name or "ssl" in name)
         for name, line in self._values.items():
             if line.text and name not in self._read:
                 if meant := get_close_matches(name.lower(), tls_names, 1, 0.8):

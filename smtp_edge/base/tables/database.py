@@ -15,7 +15,7 @@ from typing import Any
 from router.addresses import fold_text
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.outside_server import OutsideServer
-from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
+from smtp_edge.base.tables.cf_file import CfFile, MissingChoice, fill, has_placeholder
 from smtp_edge.base.tables.file import watch_table
 from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.base.tables.servers import SERVER_TIMEOUT_S, Servers
@@ -44,6 +44,11 @@ class Database(ABC):
     def open_table(cls: Callable[[CfFile], Database], name: TableName) -> LookupTable:
         """Open the table that a `.cf` file describes. Raises ValueError or OSError."""
         return DatabaseTable(name, cls)
+
+    @staticmethod
+    def list_missing_choices(_settings: CfFile, /) -> list[MissingChoice]:
+        """Return the settings of TLS that a file has to state. This needs no library. Raises TableError or OSError."""
+        return []
 
     @abstractmethod
     def connect(self, position: int) -> Any:
@@ -84,6 +89,8 @@ class _OpenDatabase:
             query_name = "query_filter" if name.type == "ldap" else "query"
             settings.warn(query_name, "has no placeholder such as %s, so every key gets the same answer")
         self.warning = "; ".join(f"{name.source}: {warning}" for warning in settings.list_warnings())
+        if missing := database.list_missing_choices(settings):
+            raise TableError(str(missing[0]))
         self.servers = Servers([f"{name} at {server}" for server in database.server_names], self._ask)
         self._idle: list[deque[tuple[Any, float]]] = [deque() for _ in database.server_names]
         # A reload or a change of the file drops this object without notice, and look-ups may still be using it then.

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
-from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
+from smtp_edge.base.tables.cf_file import CfFile, MissingChoice, fill, has_placeholder
 from smtp_edge.base.tables.database import Database, import_library
 from smtp_edge.base.tables.servers import LAST_TIMEOUT_S, SERVER_TIMEOUT_S
 from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.config.values.endpoints import is_loopback
 
 SUCCESS = 0
 """The result code of a search that has worked (RFC 4511 section 4.1.9)."""
@@ -42,8 +43,7 @@ class Directory(Database):
     def __init__(self, settings: CfFile) -> None:
         self._library = import_library("ldap3", "ldap")
         settings.required("server_host", "localhost")
-        port = settings.number("server_port", 389)
-        self.server_names = [_build_url(host, port, settings) for host in settings.names("server_host", "localhost")]
+        self.server_names = _list_urls(settings)
         self.templates = [
             settings.check_template(name, settings.text(name, default))
             for name, default in (("search_base", ""), ("query_filter", "mailacceptinggeneralid=%s"))
@@ -60,15 +60,24 @@ class Directory(Database):
         for kind in _KINDS:
             for name in settings.names(f"{kind}result_attribute", "" if kind else "maildrop"):
                 self._kinds.setdefault(name.lower(), kind)
-        binds = settings.choice("bind", ("yes", "simple", "no", "none"), "yes") in ("yes", "simple")
-        user = settings.text("bind_dn")
-        password = settings.text("bind_pw")
-        self._login = (user, password.encode()) if binds and user else ()  # ldap3 would normalise a text
+        self._login = _read_login(settings)
         self._starts_tls = settings.flag("start_tls")
         self._verifies = settings.flag("tls_require_cert")
         self._tls_files = [
             settings.text(f"tls_{name}") or None for name in ("ca_cert_file", "ca_cert_dir", "cert", "key")
         ]
+
+    @staticmethod
+    def list_missing_choices(settings: CfFile) -> list[MissingChoice]:
+        """Demand a word on TLS for a login at another machine, and one on the certificate wherever TLS leads there."""
+        schemes = {url.partition(":")[0] for url in _list_urls(settings) if not _is_local(url)}
+        missing = []
+        if "ldap" in schemes and _read_login(settings) and not settings.text("start_tls"):
+            missing.append(MissingChoice("start_tls", "yes", "no"))
+        uses_tls = "ldaps" in schemes or ("ldap" in schemes and settings.flag("start_tls"))
+        if uses_tls and not settings.text("tls_require_cert"):
+            missing.append(MissingChoice("tls_require_cert", "yes", "no"))
+        return missing
 
     def _secure(self, connection: Any, do_handshake: bool = False) -> None:
         """Take the place of `ldap3.Tls.wrap_socket`, which accepts no context and trusts what Python's default does."""
@@ -172,6 +181,24 @@ class Directory(Database):
         base, names, scope, condition, *_ = map(unquote, (url[3] or "").split("?") + [""] * 3)
         attributes = [name for name in names.split(",") if self._find_kind(name) is not None] if names else self._kinds
         return _Search(base, _SCOPES[scope.lower() or "base"], condition or _ANY, list(attributes))
+
+
+def _read_login(settings: CfFile) -> tuple[str, bytes] | tuple[()]:
+    """Return the user and the password, or nothing for an anonymous client. Raises TableError."""
+    binds = settings.choice("bind", ("yes", "simple", "no", "none"), "yes") in ("yes", "simple")
+    user = settings.text("bind_dn")
+    password = settings.text("bind_pw")
+    return (user, password.encode()) if binds and user else ()  # ldap3 would normalise a text
+
+
+def _list_urls(settings: CfFile) -> list[str]:
+    port = settings.number("server_port", 389)
+    return [_build_url(host, port, settings) for host in settings.names("server_host", "localhost")]
+
+
+def _is_local(url: str) -> bool:
+    scheme, _, place = url.lower().partition("://")
+    return scheme == "ldapi" or is_loopback(re.sub(r":\d+$", "", place).strip("[]"))
 
 
 def _build_url(host: str, port: int, settings: CfFile) -> str:

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
-from smtp_edge.base.tables.cf_file import CfFile
+from smtp_edge.base.tables.cf_file import CfFile, MissingChoice
 from smtp_edge.base.tables.database import import_library
 from smtp_edge.base.tables.sql import SqlDatabase, parse_host
 from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.config.values.endpoints import is_loopback
 
 OPTION_FILES = ("/etc/my.cnf", "/etc/mysql/my.cnf")
 SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock")
@@ -23,6 +24,7 @@ _OPTIONS = {
     "tls_CAfile": "ssl-ca", "tls_CApath": "ssl-capath", "tls_ciphers": "ssl-cipher",
 }  # fmt: skip
 """The names that settings have in an option file."""
+_VERIFY_OPTION = "ssl-verify-server-cert"
 _OPTION = re.compile(r"""([\w-]+)(?:\s*=\s*(?:"(.*)"|'(.*)'|(.*?)))?(?:\s+#.*)?""")
 
 
@@ -36,10 +38,21 @@ class Mysql(SqlDatabase):
         self._needs_result = settings.flag("require_result_set", "yes")
         self._options = options = _read_options(settings)
         options |= {option: value for name, option in _OPTIONS.items() if (value := settings.text(name))}
-        by_option = options.get("ssl-verify-server-cert", "0").lower() not in ("0", "off", "false")
+        by_option = options.get(_VERIFY_OPTION, "0").lower() not in ("0", "off", "false")
         self._verifies_name = settings.flag("tls_verify_cert", "yes" if by_option else "no")
         self.server_names = settings.names("hosts") or ["localhost"]
         self._places = [parse_host(host, settings) for host in self.server_names]
+
+    @staticmethod
+    def list_missing_choices(settings: CfFile) -> list[MissingChoice]:
+        """Demand a word on the certificate of another machine. Any server could ask for the plain password."""
+        options = _read_options(settings)
+        places = [parse_host(host, settings) for host in settings.names("hosts") or ["localhost"]]
+        names = [place.host.lower() for place in places if not place.path]
+        hosts = [options.get("host", name) if name == "localhost" else name for name in names]
+        if settings.text("tls_verify_cert") or _VERIFY_OPTION in options or all(map(is_loopback, hosts)):
+            return []
+        return [MissingChoice("tls_verify_cert", "yes", "no")]
 
     def connect(self, position: int) -> Any:
         """Connect to one of the servers.
@@ -48,21 +61,20 @@ class Mysql(SqlDatabase):
         """
         place = self._places[position]
         options = self._options
-        tls = self._build_tls()
         host = place.host
         socket = str(place.path or "")
         if host.lower() == "localhost":
             host = options.get("host", "localhost")
             if host == "localhost":
                 socket = options.get("socket") or next((path for path in SOCKETS if Path(path).exists()), "")
-        connection = self._library.connect(
+        return self._library.connect(
             host=host,
             port=place.port or int(options.get("port", 0)),
             unix_socket=socket or None,
             user=options.get("user"),
             password=options.get("password", "").encode(),  # PyMySQL would encode a text as Latin-1
             database=self._name,
-            ssl=tls,
+            ssl=self._build_tls(),
             autocommit=True,
             use_unicode=False,
             conv=self._library.converters.encoders,  # without decoders, values stay as the server has written them
@@ -70,10 +82,6 @@ class Mysql(SqlDatabase):
             read_timeout=self.silence_s,
             write_timeout=self.silence_s,
         )
-        if tls and not connection.server_capabilities & self._library.constants.CLIENT.SSL:  # older versions go on
-            connection.close()
-            raise LookupFailed("the server does not offer TLS")
-        return connection
 
     def _build_tls(self) -> ssl.SSLContext | None:
         """Return None unless the settings ask for TLS. If they name authorities, the certificate must come from one."""

@@ -12,9 +12,10 @@ import sqlite3
 import time
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
-from smtp_edge.base.runtime.postgres_trust import find_trust
-from smtp_edge.base.tables.cf_file import CfFile, fill, has_placeholder
+from smtp_edge.base.runtime.postgres_trust import VERIFY_FULL, find_trust, lacks_mode
+from smtp_edge.base.tables.cf_file import CfFile, MissingChoice, fill, has_placeholder
 from smtp_edge.base.tables.database import Database, import_library
 from smtp_edge.base.tables.servers import LAST_TIMEOUT_S
 from smtp_edge.base.tables.table import LookupFailed
@@ -22,6 +23,7 @@ from smtp_edge.config.values.endpoints import Endpoint
 
 SQLITE_STEPS = 100_000
 """The number of SQLite's instructions between two looks at the clock."""
+SSL_MODES = ("verify-full", "verify-ca", "require", "prefer", "allow", "disable")
 _STRING = re.compile(r"""('(?:[^']|'')*'|"[^"]*")""")
 
 
@@ -77,8 +79,17 @@ class Postgresql(SqlDatabase):
     def __init__(self, settings: CfFile) -> None:
         super().__init__(settings, "pgsql")
         self._library = import_library("psycopg", "postgres")
-        self._options = [self._parse_host(host, settings) for host in settings.names("hosts") or ["localhost"]]
+        tls = _read_tls(settings)
+        self._options = [tls | self._parse_host(host, settings) for host in settings.names("hosts") or ["localhost"]]
         self.server_names = [f"{item.get('host', '')}:{item.get('port', 5432)}" for item in self._options]
+
+    @staticmethod
+    def list_missing_choices(settings: CfFile) -> list[MissingChoice]:
+        """Demand an `sslmode` for another machine, in the file or in the server's URL."""
+        hosts = settings.names("hosts") or ["localhost"]
+        if "sslmode" in _read_tls(settings) or not any(lacks_mode(_build_url(host, settings)) for host in hosts):
+            return []
+        return [MissingChoice("sslmode", VERIFY_FULL, "prefer")]
 
     def _parse_host(self, host: str, settings: CfFile) -> dict[str, Any]:
         """Return the options of libpq for an item of `hosts`. A URL has its own user and database."""
@@ -119,6 +130,22 @@ class Postgresql(SqlDatabase):
             if result.error_message:
                 raise LookupFailed(result.error_message.decode(errors="replace").partition("\n")[0])
             cells = [result.get_value(row, column) for row in range(result.ntuples) for column in range(result.nfields)]
+
+
+def _read_tls(settings: CfFile) -> dict[str, str]:
+    """Return libpq's options for TLS that a file sets for all its servers. Postfix ignores them. Raises TableError."""
+    options = {"sslmode": settings.choice("sslmode", SSL_MODES, "")} if settings.text("sslmode") else {}
+    if root := settings.text("sslrootcert"):
+        options["sslrootcert"] = root
+    return options
+
+
+def _build_url(host: str, settings: CfFile) -> str:
+    """Return a URL that leads to an item of `hosts`. Raises TableError."""
+    if "://" in host:
+        return host
+    place = parse_host(host, settings)
+    return f"postgresql://?{urlencode({'host': place.path or place.host})}"
 
 
 def parse_host(host: str, settings: CfFile) -> Endpoint:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import urlencode
@@ -19,7 +20,7 @@ import structlog
 
 from router.addresses import list_spellings
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.runtime.postgres_trust import add_trust
+from smtp_edge.base.runtime.postgres_trust import NEEDS_MODE, add_trust, lacks_mode
 from smtp_edge.config.values.database_urls import has_password
 from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.features.builtin_sinks.chunks import regroup
@@ -65,8 +66,8 @@ class Sql(Sink):
     """A sink that stores mail in an SQL database. Raises ValueError for invalid settings, or OSError.
 
     Settings:
-        url: `postgresql+asyncpg://USER@HOST/DATABASE` or `sqlite+aiosqlite:////PATH`. For a server on another host,
-            add `?sslmode=verify-full`.
+        url: `postgresql+asyncpg://USER@HOST/DATABASE` or `sqlite+aiosqlite:////PATH`. A server on another machine
+            needs an [`sslmode`](postgresql.md#tls).
         password_file: File with the database password.
         mailboxes: `listed`: recipients that are not in `smtpmesh_mailbox` are refused; `any`: all are accepted.
         size_bytes_max: Larger messages are refused; 0 = no limit.
@@ -267,6 +268,8 @@ def _open(url: str, password: Watched[str], timeout_s: float, connections_max: i
         raise ValueError("url must not contain a password: name its file in password_file")
     options: dict[str, Any] = {"timeout": timeout_s}
     if parsed.drivername == "postgresql+asyncpg":
+        if lacks_mode(str(parsed.query.get("dsn") or re.sub(r"(?<=[?&])ssl=", "sslmode=", url))):
+            raise ValueError(f"url {NEEDS_MODE}")
         options |= {"command_timeout": timeout_s, **FOR_PGBOUNCER}
     try:
         engine = create_async_engine(

@@ -18,7 +18,7 @@ import psycopg
 from psycopg import conninfo, errors
 
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.runtime.postgres_trust import find_trust
+from smtp_edge.base.runtime.postgres_trust import NEEDS_MODE, find_trust, lacks_mode
 from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.config.text_files import TextFileError, read_password
 from smtp_edge.core.queue.sql.connection import Result
@@ -123,6 +123,8 @@ def build_parameters(url: str, password_file: Path | None, schema: str, *, passw
 
     `password_file` is read unless its content is given as `password`.
     """
+    if lacks_mode(url):  # commands that read the queue of a stopped node do not check its configuration
+        raise psycopg.ProgrammingError(f"queue.store {NEEDS_MODE}")
     settings: dict[str, Any] = {**DEFAULTS, "application_name": f"smtpmesh {schema}", **conninfo.conninfo_to_dict(url)}
     if password_file is not None:
         try:
@@ -165,12 +167,12 @@ def _connect_writable(parameters: Parameters, schema: str) -> PostgresConnection
 
 
 def find_url_fault(url: str) -> str:
-    """Return the reason why libpq cannot parse a database URL, or an empty string if it can."""
+    """Return the reason why a database URL cannot be used, or an empty string if it can."""
     try:
         conninfo.conninfo_to_dict(url)
     except psycopg.Error as error:
         return str(error).strip().replace(url, "...")
-    return ""
+    return NEEDS_MODE if lacks_mode(url) else ""
 
 
 def find_user(url: str) -> str:

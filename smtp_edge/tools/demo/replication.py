@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import random
+import secrets
 import sqlite3
 import sys
 import threading
@@ -72,7 +73,7 @@ SENDING = """
 [[sink]]
 use = "replicate"
 with = {{ database = "sqlite:{path}", to = "apply@b.replication", sender = "owner@a.replication", batch_max = {batch},\
- poll_s = 0.05, tables = {{ parts = {{ key = "id", columns = {columns} }} }} }}
+ secret_file = "{secret}", poll_s = 0.05, tables = {{ parts = {{ key = "id", columns = {columns} }} }} }}
 [[smart_host]]
 name = "apply"
 elsewhere = true
@@ -81,7 +82,8 @@ APPLYING = """
 [[sink]]
 name = "apply"
 use = "applier"
-with = {{ database = "sqlite:{path}", tables = {{ parts = {{ key = "id", columns = {columns} }} }} }}
+with = {{ database = "sqlite:{path}", secret_file = "{secret}",\
+ tables = {{ parts = {{ key = "id", columns = {columns} }} }} }}
 [[smart_host]]
 name = "apply"
 sink = "apply"
@@ -182,9 +184,12 @@ def mesh(folder: Path) -> Iterator[tuple[Cluster, CuttableLinks]]:
                 with _connect(folder / f"{name}.db") as connection:
                     connection.execute("PRAGMA journal_mode = WAL")
                     connection.executescript(f"{TABLE};{more}")
+            secret = folder / "replication.secret"
+            secret.touch(0o600)
+            secret.write_text(secrets.token_hex(16))
             roles = {
-                "node A": SENDING.format(path=folder / "a.db", batch=BATCH, columns=COLUMNS),
-                "node B": APPLYING.format(path=folder / "b.db", columns=COLUMNS),
+                "node A": SENDING.format(path=folder / "a.db", batch=BATCH, columns=COLUMNS, secret=secret),
+                "node B": APPLYING.format(path=folder / "b.db", columns=COLUMNS, secret=secret),
                 "node C": BETWEEN,
             }
             link_relays(cluster, links)

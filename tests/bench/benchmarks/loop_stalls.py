@@ -170,7 +170,8 @@ async def configure_sinks(folder: Path) -> dict[str, str]:
     (folder / "maildir.test" / "talk-owner").mkdir(parents=True)
     return {
         "aliases": f'path = "{folder}/aliases"',
-        "applier": f'database = "sqlite:{folder}/applier.db", tables.t = {{ key = "i", columns.i = "text" }}',
+        "applier": f'database = "sqlite:{folder}/applier.db", secret_file = "{folder}/secret", '
+        f'tables.t = {{ key = "i", columns.i = "text" }}',
         "archive": f'folder = "{folder}"',
         "authres": f'dns_servers = ["127.0.0.1:{names}"]',
         "clamav": f'address = "127.0.0.1:{await listen(play_clamd)}"',

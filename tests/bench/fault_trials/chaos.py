@@ -369,7 +369,7 @@ def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
         if options.queue == "postgres":
             database = stack.enter_context(postgresql())
             database_port, password = database.port, shutil.copy(database.password_file, folder)
-            url = f"postgresql://mesh@{net.host(DATABASE)}:{testbed.DATABASE_PORT}/postgres"
+            url = f"postgresql://mesh@{net.host(DATABASE)}:{testbed.DATABASE_PORT}/postgres?sslmode=prefer"
             queue = {"store": url, "store_password_file": password}
         sections, endpoint = traffic.LIMITS if options.limits else "", None
         if options.events:

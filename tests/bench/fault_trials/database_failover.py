@@ -360,7 +360,10 @@ def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
         ports = servers.start_poolers() if options.pooler else {port: port for port in SERVERS}
         hosts = ",".join(f"{addresses[port]}:{ports[port]}" for port in SERVERS)
         (password_file := folder / "password").write_text(servers.primary.password)
-        queue = {"store": f"postgresql://mesh@{hosts}/postgres", "store_password_file": str(password_file)}
+        queue = {
+            "store": f"postgresql://mesh@{hosts}/postgres?sslmode=prefer",
+            "store_password_file": str(password_file),
+        }
         with contextlib.closing(Testbed(folder, net, dict.fromkeys(RELAYS), queue | {"retry_max_s": 4})) as bed:
             for name in random.Random(options.seed).sample(RELAYS, 2):
                 bed.relays[name].configure(cut_through=False)

@@ -58,12 +58,11 @@ class Applier(Sink):
 
     Settings:
         database: `postgresql://USER@HOST/DATABASE` or `sqlite:/PATH`. PostgreSQL needs the [extra](install.md)
-            `postgres`; on another host add `?sslmode=verify-full`.
+            `postgres`; on another machine it needs an [`sslmode`](postgresql.md#tls).
         tables: For each table its `key` column and its `columns` with their types: `integer`, `number`, `text`,
             `boolean`, `json`. Nothing else is written.
+        secret_file: The secret that `replicate` signs with, at least 16 bytes. Mail without that signature is held.
         password_file: File with the database password.
-        secret_file: The secret that `replicate` signs with, at least 16 bytes. Without it, anyone who can send mail to
-            the route can write into the tables.
         statement_timeout_s: Time limit of a statement, in seconds.
         remember_days: How long message keys are kept; must exceed the time that mail can wait in a queue.
     """
@@ -72,15 +71,17 @@ class Applier(Sink):
         self,
         database: str,
         tables: Mapping[str, object],
+        secret_file: str,
         password_file: str = "",
-        secret_file: str = "",
         statement_timeout_s: float = 10,
         remember_days: float = 30,
     ) -> None:
         if remember_days < 1:
             raise ValueError("remember_days must be at least 1, and longer than mail stays in a queue")
+        if not secret_file:
+            raise ValueError("secret_file must name a file, or any sender could write into the tables")
         self._tables = parse_tables(tables)
-        self._secret = self.watch_files(lambda: load_secret(secret_file) if secret_file else b"", secret_file)
+        self._secret = self.watch_files(lambda: load_secret(secret_file), secret_file)
         password = self.watch_files(lambda: load_password(password_file), password_file)
         self._database = open_database(database, password, self._tables, statement_timeout_s)
         self._remember_days = remember_days

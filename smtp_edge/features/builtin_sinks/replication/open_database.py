@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from smtp_edge.base.runtime.postgres_trust import NEEDS_MODE, lacks_mode
 from smtp_edge.config.values.database_urls import has_password
 from smtp_edge.features.builtin_sinks.replication.databases import Database
 from smtp_edge.features.builtin_sinks.replication.postgresql import PostgreSQL
@@ -28,6 +29,8 @@ def open_database(
     if kind in ("postgresql", "postgres") and rest.startswith("//"):
         if has_password(address):
             raise ValueError("database holds a password: write it into a file and name that as password_file")
+        if lacks_mode(address):
+            raise ValueError(f"database {NEEDS_MODE}")
         return PostgreSQL(address, password, tables, timeout_s)
     # The value is not shown, as it may hold a password.
     raise ValueError("database is neither postgresql://user@host/name nor sqlite:/path/of/file")

@@ -13,7 +13,7 @@ change, or a list of at most `CHANGES_MAX`.
     row       column -> value, of columns that the receiver lists; it may leave out the key, which is above
 
 Changes stand in the order in which they were made. Other members, other columns and values of another type are refused.
-A document may be signed (`Smtpmesh-Signature: sha256=HEX`, HMAC-SHA256 of its bytes with a shared secret): otherwise
+A document is signed (`Smtpmesh-Signature: sha256=HEX`, HMAC-SHA256 of its bytes with a shared secret): otherwise
 anyone who can send mail could write into the table.
 """
 
@@ -113,7 +113,7 @@ def _parse_table(name: str, given: object) -> ReplicatedTable:
 
 
 def read_document(message: bytes, secret: bytes) -> bytes:
-    """Return the JSON body of a message, checking its signature unless `secret` is empty. Raises Poisoned."""
+    """Return the JSON body of a message that is signed with `secret`. Raises Poisoned."""
     header_end = _HEADER_END.search(message, 0, HEADER_BYTES_MAX)
     if header_end is None:
         raise Poisoned(f"it has no body within its first {HEADER_BYTES_MAX} bytes")
@@ -123,7 +123,7 @@ def read_document(message: bytes, secret: bytes) -> bytes:
         raise Poisoned(f"it is {parsed.get_content_type()[:80]}, not application/json")
     document = parsed.get_payload(decode=True)
     assert isinstance(document, bytes), "it is not multipart"
-    if secret and not hmac.compare_digest(sign(document, secret), str(parsed.get(SIGNATURE, "")).encode()):
+    if not hmac.compare_digest(sign(document, secret), str(parsed.get(SIGNATURE, "")).encode()):
         raise Poisoned("its signature is missing or wrong")
     return document
 

@@ -8,13 +8,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
+from smtp_edge.base.tables.cf_file import CfFile
 from smtp_edge.base.tables.cidr import CidrRules
+from smtp_edge.base.tables.database import Database
+from smtp_edge.base.tables.ldap import Directory
 from smtp_edge.base.tables.match_list import COMMENT
+from smtp_edge.base.tables.mysql import Mysql
 from smtp_edge.base.tables.regexp import RegexpRules
 from smtp_edge.base.tables.rules import split_negation
+from smtp_edge.base.tables.sql import Postgresql
 from smtp_edge.base.tables.text import C, Keys, parse_skipping
 from smtp_edge.config.named_files import DATABASE_TYPES
 from smtp_edge.config.tables import Skip, TableError, skip_nothing
@@ -31,6 +37,8 @@ from smtp_edge.tools.postfix_import.reading.parameters import Parameters
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, join_lines, parse_table, split_list
 
 PATTERN_TYPES = ("regexp", "pcre", "cidr")
+CLIENTS: dict[str, type[Database]] = {"ldap": Directory, "mysql": Mysql, "pgsql": Postgresql}
+"""The types of tables whose servers may be on other machines."""
 FAILING = "fail:not-imported"
 """The stand-in for a table that cannot be used. Every lookup in it fails, which defers the mail."""
 _REGEXP_RULE = re.compile(r"((?:!*\s*([^\w\s])(?:\\.|(?!\2)[^\\])*\2[A-Za-z]*){1,2})\s+(.*)", re.DOTALL)
@@ -155,11 +163,24 @@ class TableFinder:
         if kind in DATABASE_TYPES:
             if not source.startswith(("/", ".")):
                 raise Unusable(f"the settings of its {kind}: table are in main.cf; move them to a file")
-            self._machine.read(source)
-            return Table(f"{kind}:{self._machine.locate(source)}", kind)
+            return self._open_database(name)
         if kind == "socketmap" and source.startswith("unix:"):
             return Table(f"socketmap:unix:{self._parameters.resolve_socket(source.removeprefix('unix:'))}", kind)
         return Table(written, kind)
+
+    def _open_database(self, name: TableName) -> Table:
+        """Name the `.cf` file of a database, or a copy that states what Postfix's defaults for TLS have meant."""
+        text = self._machine.read(name.source)
+        missing = []
+        with suppress(TableError, OSError):  # `check-config` names the mistake
+            missing = CLIENTS.get(name.type, Database).list_missing_choices(CfFile(text))
+        if not missing or self._draft is None:
+            return Table(f"{name.type}:{self._machine.locate(name.source)}", name.type)
+        lines = [f"{choice.name} = {choice.as_in_postfix}" for choice in missing]
+        file = self._draft.add_file(PurePath(name.source).name, "\n".join([text.rstrip("\n"), *lines, ""]))
+        how = f"the node reads {file}, a copy of {name.source} with {' and '.join(lines)}"
+        self._parameters.take(self._parameter, how)
+        return Table(f"{name.type}:{self._draft.folder / file}", name.type)
 
     def _open_plain(self, name: TableName) -> Table:
         """Open a table of keys and values from its text. If only the index exists, its entries are copied."""

@@ -149,7 +149,7 @@ async def test_a_queue_in_postgresql_connects_with_the_last_usable_password(tmp_
     path.write_text("old")
     store = module.PostgresStore(
         tmp_path,
-        QueueSettings(store="postgresql://x", store_password_file=path),
+        QueueSettings(store="postgresql://localhost", store_password_file=path),
         name="a",
         incarnation="run",
         clock=lambda: NOW,

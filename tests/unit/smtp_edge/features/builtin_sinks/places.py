@@ -26,6 +26,7 @@ TABLES: dict[str, object] = {
     "kinds": {"key": "name", "columns": {"name": "text"}},
     "badges": {"key": "id", "columns": {"id": "integer", "code": "text"}},
 }
+SECRET_FILE = str(Path(__file__).with_name("replication") / "secret.txt")
 _numbers = itertools.count()
 
 
@@ -45,6 +46,7 @@ class Place:
 
     def applier(self, **settings: object) -> Applier:
         given = {"database": self.address, "password_file": self.password_file, "tables": TABLES}
+        given["secret_file"] = SECRET_FILE
         return Applier(**(given | settings))  # type: ignore[arg-type]
 
 

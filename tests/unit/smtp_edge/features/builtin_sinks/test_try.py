@@ -19,7 +19,10 @@ NOT_ASKED = "not called before messages are queued; {} handles: {}\n"
 TABLES = 'tables={{ parts = {{ key = "id", columns = {{ id = "integer" }} }} }}'
 SETTINGS: dict[str, tuple[list[str], str]] = {
     "aliases": (["path=aliases", 'domains=["example.org"]'], "expanded  ann@example.org: bob@example.org\n"),
-    "applier": (["database=sqlite:{folder}/x.db", TABLES], NOT_ASKED.format("applier", "deliver")),
+    "applier": (
+        ["database=sqlite:{folder}/x.db", "secret_file=secret", TABLES],
+        NOT_ASKED.format("applier", "deliver"),
+    ),
     "archive": (["recipient=vault@example.org"], "accepted  ann@example.org\naccepted  vault@example.org\n"),
     "authres": (['dns_servers=["127.0.0.1:{port}"]', "timeout_s=5"], "Authentication-Results: relay.example.org;"),
     "clamav": (["address=127.0.0.1:{port}"], "451 4.3.0 local error in processing\n"),

@@ -745,3 +745,25 @@ def test_a_table_that_becomes_a_sink_keeps_all_its_next_hops(run: Import, parame
 def test_a_known_host_gets_its_preset_unless_that_would_log_in_without_a_password(run, host, preset):
     (section,) = run(f"relayhost = [{host}]\n").toml["smart_host"]
     assert (section.get("provider"), section["host"], section["port"], section["tls"]) == (preset, host, 25, "none")
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "added"),
+    [
+        ("pgsql", "hosts = db.example.org", "sslmode = prefer\n"),
+        ("mysql", "hosts = db.example.org\noption_group =", "tls_verify_cert = no\n"),
+        ("ldap", "server_host = ldaps://a.example b.example\nbind_dn = x", "start_tls = no\ntls_require_cert = no\n"),
+        ("pgsql", "hosts = unix:/run/postgresql", ""),
+    ],
+)
+def test_a_table_on_another_machine_states_what_postfix_did(run: Import, kind: str, text: str, added: str) -> None:
+    result = run(f"virtual_alias_maps = {kind}:/etc/postfix/virtual.cf\n", **{"virtual.cf": text})
+    assert result.files.get("virtual.cf") == (f"{text}\n{added}" if added else None)
+    assert ("/node/virtual.cf" in str(result.toml)) is bool(added)
+
+
+@pytest.mark.parametrize(("level", "tls"), [("may", "opportunistic"), ("encrypt", "encrypted")])
+def test_a_login_keeps_the_tls_that_postfix_had(run: Import, level: str, tls: str) -> None:
+    main = "smtp_sasl_auth_enable = yes\nsmtp_sasl_password_maps = static:sue:secret\n"
+    (host,) = run(f"{main}smtp_tls_security_level = {level}\n").toml["smart_host"]
+    assert (host["user"], host["tls"]) == ("sue", tls)

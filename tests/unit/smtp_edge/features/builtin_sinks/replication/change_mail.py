@@ -11,6 +11,7 @@ from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import build_delivery
 
+SECRET = b"a secret of sixteen bytes"
 _numbers = itertools.count()
 
 
@@ -21,7 +22,7 @@ def part(key: int, version: int, op: str = "upsert", **row: object) -> dict[str,
 
 async def apply(sink: Applier, *changes: object, key: str = "", to: str = "apply@b.replication") -> Reply | Quarantine:
     """Deliver a message with these changes, and return the answer. Without a `key`, each call is a new message."""
-    message = build_message([json.dumps(change) for change in changes], {}, b"")
+    message = build_message([json.dumps(change) for change in changes], {}, SECRET)
     delivery = await build_delivery(message, to, key=key or f"node/N{next(_numbers)}/0")
     (answer,) = await sink.deliver(delivery)
     return answer

@@ -19,8 +19,8 @@ from smtp_edge.sinks.api import Quarantine
 from smtp_edge.sinks.engine.chain import Binding
 from tests.support.servers.postgresql import PostgreSQL
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import build_delivery
-from tests.unit.smtp_edge.features.builtin_sinks.places import TABLES, Place, make_postgresql
-from tests.unit.smtp_edge.features.builtin_sinks.replication.change_mail import apply, part
+from tests.unit.smtp_edge.features.builtin_sinks.places import SECRET_FILE, TABLES, Place, make_postgresql
+from tests.unit.smtp_edge.features.builtin_sinks.replication.change_mail import SECRET, apply, part
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ async def test_a_row_that_another_refers_to_may_be_late(applier: Applier, place:
 
 
 async def test_each_recipient_of_a_message_is_counted_once(applier: Applier, place: Place) -> None:
-    message = build_message([json.dumps(part(7, 1, name="bolt"))], {}, b"")
+    message = build_message([json.dumps(part(7, 1, name="bolt"))], {}, SECRET)
     delivery = await build_delivery(message, "a@b.replication", "b@b.replication")
     assert await applier.deliver(delivery) == [APPLIED, APPLIED]
     assert place.query("SELECT key, changes, stale FROM smtpmesh_applied ORDER BY key") == [
@@ -197,19 +197,20 @@ async def test_old_keys_are_forgotten_and_young_ones_kept(applier: Applier, plac
         ({"remember_days": 0}, "remember_days must be at least 1"),
         ({"tables": {}}, "tables must not be empty"),
         ({"tables": {"main.parts": TABLES["parts"]}}, "SQLite has no schemas"),
+        ({"secret_file": ""}, "secret_file must name a file"),
         ({"secret_file": "/dev/null"}, "the secret in /dev/null has 0 bytes"),
     ],
 )
 def test_a_setting_that_means_nothing_is_named(settings: dict[str, object], reason: str) -> None:
     given: dict[str, object] = {"database": "sqlite:/nowhere/x.db", "tables": TABLES}
     with pytest.raises(ValueError, match=reason.replace("(", r"\(")):
-        Applier(**(given | settings))  # type: ignore[arg-type]
+        Applier(**({"secret_file": SECRET_FILE} | given | settings))  # type: ignore[arg-type]
 
 
 def test_without_asyncpg_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("smtp_edge.features.builtin_sinks.replication.postgresql.asyncpg", None)
     with pytest.raises(ValueError, match=re.escape(advise_extra("postgres"))):
-        Applier("postgresql://x@127.0.0.1/y", TABLES)
+        Applier("postgresql://x@127.0.0.1/y", TABLES, SECRET_FILE)
 
 
 async def test_health_names_the_table_and_the_error_until_the_change_is_applied(applier, place):

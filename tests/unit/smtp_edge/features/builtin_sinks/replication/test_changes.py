@@ -18,6 +18,7 @@ from smtp_edge.features.builtin_sinks.replication.table_changes import (
     parse_changes,
     parse_tables,
     read_document,
+    sign,
 )
 
 TABLES = parse_tables(
@@ -115,8 +116,13 @@ def test_a_change_that_is_sent_is_the_change_that_comes(key: int, name: str, pri
 
 def test_a_document_comes_in_any_transfer_encoding() -> None:
     head = b"Content-Type: application/json; charset=utf-8\r\n"
-    assert read_document(head + b"\r\n{}\r\n", b"") == b"{}\r\n"
-    assert read_document(head + b"Content-Transfer-Encoding: quoted-printable\r\n\r\n=7B=7D", b"") == b"{}"
+    assert read_document(signature(b"{}\r\n") + head + b"\r\n{}\r\n", SECRET) == b"{}\r\n"
+    encoded = b"Content-Transfer-Encoding: quoted-printable\r\n\r\n=7B=7D"
+    assert read_document(signature(b"{}") + head + encoded, SECRET) == b"{}"
+
+
+def signature(document: bytes) -> bytes:
+    return b"Smtpmesh-Signature: " + sign(document, SECRET) + b"\r\n"
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,8 @@ from smtp_edge.features.builtin_sinks.replication.table_changes import build_mes
 from smtp_edge.sinks.api import Mail, Quarantine
 from smtp_edge.sinks.testing import FakeNode
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import build_delivery
-from tests.unit.smtp_edge.features.builtin_sinks.places import TABLES, Place, make_postgresql
+from tests.unit.smtp_edge.features.builtin_sinks.places import SECRET_FILE, TABLES, Place, make_postgresql
+from tests.unit.smtp_edge.features.builtin_sinks.replication.change_mail import SECRET
 from tests.waiting import until
 
 TO, SENDER = "apply@b.replication", "admin@a.replication"
@@ -41,7 +42,7 @@ class FailingNode(FakeNode):
 def sender_of(place: Place, **settings: object) -> Replicate:
     given = {"database": place.address, "password_file": place.password_file, "tables": TABLES}
     more = {"to": TO, "sender": SENDER, "poll_s": 0.01}
-    sink = Replicate(**(given | more | settings))  # type: ignore[arg-type]
+    sink = Replicate(**({"secret_file": SECRET_FILE} | given | more | settings))  # type: ignore[arg-type]
     sink.node = FailingNode(Path(), hostname="relay.test")
     return sink
 
@@ -165,7 +166,7 @@ async def test_a_value_that_another_row_keeps_is_named_in_the_end(place: Place) 
     place.query("INSERT INTO badges VALUES (1, 'a')")
     applier = place.applier()
     change = '{"table": "badges", "key": 2, "op": "upsert", "version": 1, "row": {"code": "a"}}'
-    delivery = await build_delivery(build_message([change], {}, b""), TO)
+    delivery = await build_delivery(build_message([change], {}, SECRET), TO)
     assert await applier.deliver(delivery) == [NOT_YET]
     (answer,) = await applier.deliver(dataclasses.replace(delivery, attempts=CONFLICTS_MAX))
     assert isinstance(answer, Quarantine)
@@ -247,7 +248,7 @@ def test_applier_and_sender_are_made_by_their_names() -> None:
     from smtp_edge.config.settings import SinkSettings
     from smtp_edge.sinks.engine.bindings import load_bindings
 
-    common = {"database": "sqlite:/nowhere/x.db", "tables": TABLES}
+    common = {"database": "sqlite:/nowhere/x.db", "tables": TABLES, "secret_file": SECRET_FILE}
     sections = [
         parse_section(SinkSettings, {"use": "applier", "with": common}),
         parse_section(SinkSettings, {"use": "replicate", "with": common | {"to": TO, "sender": SENDER}}),
