@@ -24,6 +24,7 @@ import structlog
 from router.addresses import canonical_address
 from router.patterns import ADDRESSES, NULL_SENDER, PatternSet
 from smtp_edge.base.smtp.address import parse_mailbox
+from smtp_edge.base.smtp.stranger_mark import MARK
 from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.base.tables.file import list_watched
@@ -178,8 +179,9 @@ class ArchiveFile:
 def envelope_fields(message: Message) -> bytes:
     """Format a message's envelope as the header fields that begin its archive file.
 
-    Return-Path comes last, so everything after that field is the original message.
+    Return-Path comes last, so everything after that field is the message. That of a stranger begins with a mark.
     """
     lines = [f"X-Envelope-To: {recipient.address}" for recipient in message.envelope.recipients]
     lines.append(f"Return-Path: <{message.envelope.sender}>")
-    return "".join(f"{line}\r\n" for line in lines).encode("utf-8", "surrogateescape")
+    mark = MARK if message.stranger else b""
+    return "".join(f"{line}\r\n" for line in lines).encode("utf-8", "surrogateescape") + mark

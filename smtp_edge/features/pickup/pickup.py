@@ -26,6 +26,7 @@ from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.smtp.address import can_exist, parse_mailbox
 from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, open_dropped, prepare_folder
 from smtp_edge.base.smtp.line_ends import TextChunks
+from smtp_edge.base.smtp.stranger_mark import is_marked
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost, sync_directory
 from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings
@@ -181,7 +182,8 @@ class Pickup:
             reply = data
         else:
             traced = SENDMAIL not in listener.omit_received
-            message = ReceivedMessage(CLIENT, envelope, data, anonymous=True, traced=traced)
+            stranger = is_marked(data.header)
+            message = ReceivedMessage(CLIENT, envelope, data, stranger=stranger, anonymous=True, traced=traced)
             reply = await self._offer(message)
         if not reply.permanent:
             return reply

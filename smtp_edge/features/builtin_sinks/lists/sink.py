@@ -30,6 +30,7 @@ from typing import BinaryIO, Literal
 import structlog
 
 from router.addresses import canonical_address, split_address
+from smtp_edge.base.smtp.stranger_mark import mark_instructions
 from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.features.builtin_sinks.lists.addresses import ListAddress, ListDirectory, MailingList, Role
 from smtp_edge.features.builtin_sinks.lists.automatic import is_automatic, is_reply_of_a_program, may_be_button
@@ -370,6 +371,8 @@ async def _keep(message: Message, path_of: Callable[[str], Path]) -> str:
     partial = path.with_suffix(f".{os.urandom(4).hex()}")
     with partial.open("wb") as file:
         try:
+            if message.stranger:
+                file.write(mark_instructions(join_header(message.fields)))
             async for chunk in message.content():
                 await offload(file.write, chunk)
             await offload(_sync, file)

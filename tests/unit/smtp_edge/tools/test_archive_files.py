@@ -19,7 +19,7 @@ MESSAGE = b"Return-Path: <own@a.test>\r\nSubject: a\r\n\r\nX-Envelope-To: text@a
 @given(ADDRESSES | st.just(""), st.lists(ADDRESSES, min_size=1))
 def test_the_envelope_is_read_as_the_sink_has_written_it(sender, recipients):
     envelope = SimpleNamespace(sender=sender, recipients=[SimpleNamespace(address=to) for to in recipients])
-    content = envelope_fields(SimpleNamespace(envelope=envelope)) + MESSAGE
+    content = envelope_fields(SimpleNamespace(envelope=envelope, stranger=False)) + MESSAGE
     assert split_envelope(content) == (ArchivedEnvelope(sender, tuple(recipients)), MESSAGE)
 
 
