@@ -1,7 +1,7 @@
 """Packs the names of the classes that a link serves into its advertisement. This module does no I/O.
 
-Releases up to 0.6.0 refuse a link that lists more than `PLAIN_MAX` classes. Further names therefore go into a field
-that those releases ignore. They are compressed, so that a thousand long names fit into one record.
+A link lists up to `PLAIN_MAX` names as they are. Further names are compressed, so that a thousand long ones fit into
+one record.
 """
 
 from __future__ import annotations

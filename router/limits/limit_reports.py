@@ -103,7 +103,7 @@ class LimitReports:
     def list_on_standby(self, hop_id: str) -> set[str]:
         """Return the nodes that have an account at a hop, but send its mail through other nodes (are on standby).
 
-        The set is empty if a node that uses the hop does not know of standby, as in releases before 0.4.0.
+        The set is empty if a node uses the hop without having advertised an account there.
         """
         reports = self._reports.items()
         if any(hop_id in report.exits and hop_id not in report.accounts for _, report in reports):

@@ -5,7 +5,7 @@ computes the same max-min fair division. A node lowers its part at once, but rai
 have given up, so the parts never add up to more than the limit while they move. Parts are whole numbers,
 because fractions could put one message too many into a period.
 
-A node that does not advertise the limit keeps an equal part. It may run an early 0.1.0 build.
+A node that does not advertise the limit keeps an equal part.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class Pace:
     def _estimate_use(self, report: LimitUse) -> float:
         """Return the most of the limit's count that another node can have used lately, from its report.
 
-        At the start of a backlog, that is far less than its demand. Releases before 0.6.0 report only the demand.
+        At the start of a backlog, that is far less than its demand.
         """
         if not report.accepted_percent:
             return report.demand
@@ -230,8 +230,7 @@ def compute_demand_max(limit: Limit) -> int:
 def divide(total: int, node_id: str, users: Collection[str]) -> int:
     """Return one node's equal part of `total`, at least 1. The nodes with the lowest ids get the remainder.
 
-    `users` are the ids of all nodes that share the total, including `node_id`. Releases before 0.4.0 divide in this
-    way.
+    `users` are the ids of all nodes that share the total, including `node_id`.
     """
     whole, rest = divmod(total, len(users))
     gets_more = sorted(users).index(node_id) < rest

@@ -3,8 +3,8 @@
 The file is a small JSON document in data_dir, and is replaced as a whole. If it cannot be read, the node does not
 start: a node that forgot its drain would accept mail while its operator switches it off.
 
-The keys `hosts` and `pins` have what is in force, which is all that releases before 0.6.0 read. The key `facts` has the
-orders from which that follows. A release before 0.6.0 drops it when it writes the file, which shows that it has.
+The keys `hosts` and `pins` have what is in force. The key `facts` has the orders from which that follows. Files from
+before 0.6.0 lack it.
 """
 
 from __future__ import annotations

@@ -18,8 +18,7 @@ from smtp_edge.tools.demo.cluster import Cluster
 from tests.e2e.api_provider import Call, Fault, Provider
 from tests.support.processes.one_relay import send, wait_kept
 from tests.support.processes.operator_commands import smtpmesh
-from tests.support.processes.releases import from_release, unpack_release
-from tests.support.processes.scene import admin_calls, events, wait_members, wait_until
+from tests.support.processes.scene import events, wait_until
 from tests.support.servers.keeper import Keeper
 
 QUICK = "[queue]\nretry_first_s = 1\nretry_max_s = 2\n"
@@ -156,24 +155,6 @@ def test_retry_after_and_the_quota_of_an_ses_account_are_obeyed(folder: Path) ->
         assert len(provider.sent) == 2
         provider.account = Fault(200, {"SendingEnabled": True, "SendQuota": {"Max24HourSend": -1, "MaxSendRate": 50}})
         wait_until(lambda: len(provider.sent) == 4, 60, "the rest, after a probe has seen the new quota")
-
-
-@pytest.mark.release
-def test_a_relay_of_an_earlier_release_routes_through_the_api_exit_of_a_new_one(folder: Path) -> None:
-    release = unpack_release("0c7fa85")
-    if release is None:
-        pytest.skip("this checkout lacks the earlier release")
-    with Provider() as provider, Cluster(folder / "c", relays=("A", "B"), hosts=()) as cluster:
-        old = route(cluster.relays["relay A"], ["api"], '[[smart_host]]\nname = "api"\nelsewhere = true\n')
-        old.server.command = from_release(release, old.server.command)
-        new = route(cluster.relays["relay B"], ["api"], provider.configure("mailgun", folder))
-        cluster.start()
-        wait_members(cluster, admin_calls(cluster))
-        assert send(old, FOR_A_LIST)[0] == 250
-        wait_until(lambda: "queued as provider-id-1" in new.server.log.read_text(), 60, "the provider's id in the log")
-        wait_until(lambda: "ann@demo.test" in smtpmesh(new, "find", "provider-id-1").stdout, 20, "the id in `find`")
-        assert "ann@demo.test" not in smtpmesh(new, "find", "provider-id-2").stdout
-    assert [call.recipients for call in provider.sent] == [["ann@demo.test"]]
 
 
 def test_each_exit_adds_its_own_fields_also_after_a_failover(folder: Path) -> None:

@@ -18,7 +18,6 @@ from smtp_edge.tools.demo.cluster import Cluster, HostPlan
 from smtp_edge.tools.demo.submit import Submitter
 from tests.conftest import find_command
 from tests.support.processes.forked import run_command
-from tests.support.processes.releases import from_release, unpack_release
 from tests.support.processes.scene import account, admin_calls, drain, events, wait_members, wait_until
 
 SERVER = """ListenAddress 127.0.0.1:{port}
@@ -114,15 +113,3 @@ def test_all_nodes_change_or_none(folder: Path) -> None:
         drain(cluster, calls, submitter)
         assert submitter.counts().accepted == submitter.counts().submitted
         assert not account(cluster, submitter).lost
-
-
-@pytest.mark.release
-@pytest.mark.peer("sshd")
-@pytest.mark.usefixtures("sshd")
-def test_a_node_of_an_earlier_release_is_named(folder: Path) -> None:
-    if (root := unpack_release("1d3bd2c9")) is None:
-        pytest.skip("this checkout lacks the release")
-    program = write_program(folder / "earlier", from_release(root, [sys.executable, "-m", "smtp_edge.cli"]))
-    assert run_command("init", folder / "a", "--shared").returncode == 0
-    done = run_command("apply", f"mx2:{folder}", "--remote-program", program, "--config", folder / "a/node.toml")
-    assert (done.returncode, f"mx2:{folder}: needs an upgrade" in done.stderr) == (1, True), done

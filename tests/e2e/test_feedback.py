@@ -192,23 +192,17 @@ def test_the_list_outlives_the_data_folder_and_its_export_restores_it(folder: Pa
 
 
 @pytest.mark.release
-def test_the_list_and_the_reports_of_the_last_release_are_kept_and_shared(folder: Path) -> None:
+def test_the_list_and_the_reports_of_an_earlier_release_are_kept_and_shared(folder: Path) -> None:
     if (release := unpack_release("7d6a66ec")) is None:
         pytest.skip("this checkout lacks the release")
     with Keeper() as keeper, Cluster(folder, relays="AB", hosts=(), external={"provider": keeper.port}) as mesh:
         a, b = mesh.relays.values()
         port = add_webhook(a, "smtpmesh")
         add_webhook(b, "smtpmesh")
-        current = a.server.command
+        current = {relay.name: relay.server.command for relay in (a, b)}
         for relay in (a, b):
             relay.server.command = from_release(release, relay.server.command)
-        earlier = a.server.command
         mesh.start()
-
-        def restart(command: list[str]) -> None:
-            mesh.kill("relay A")
-            a.server.command = command
-            mesh.restart("relay A")
 
         def wait_for(*names: str) -> None:
             addresses = {f"{name}@example.net" for name in names}
@@ -219,7 +213,10 @@ def test_the_list_and_the_reports_of_the_last_release_are_kept_and_shared(folder
         smtpmesh(a, "suppression", "add", "old@example.net", "removed@example.net")
         before = list_entries(a)
         assert post(port, json.dumps([samples.own(), samples.own("bob@example.net")]).encode()) == 200
-        restart(current)
+        mesh.kill("relay A")
+        for relay in (a, b):
+            relay.server.command = current[relay.name]
+        mesh.restart("relay A")
         assert list_entries(a) == before
         submit(a, [ANN], f"Message-ID: <{MESSAGE_ID}>")
         mesh.restart("relay B")
@@ -227,6 +224,4 @@ def test_the_list_and_the_reports_of_the_last_release_are_kept_and_shared(folder
         wait_for("old", "removed", "ann", "bob")
         smtpmesh(a, "suppression", "remove", "removed@example.net")
         smtpmesh(b, "suppression", "remove", ANN)
-        wait_for("old", "bob")
-        restart(earlier)
         wait_for("old", "bob")

@@ -23,7 +23,6 @@ from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
 from tests.closed_port import closed_port
 from tests.support.processes.one_relay import send
 from tests.support.processes.operator_commands import ask, edit
-from tests.support.processes.releases import from_release, unpack_release
 from tests.support.processes.scene import CALL_MAX_S, admin_calls, wait_members, wait_no_way, wait_until
 from tests.support.servers.postgresql import postgresql
 from tests.unit.smtp_edge.admin.views import make_identity
@@ -187,24 +186,6 @@ def test_a_frozen_node_is_named_and_fails_only_what_needs_it(relays: list[Relay]
     finally:
         c.server.process.send_signal(signal.SIGCONT)
     wait_until(lambda: ask(a, "queue", "--everywhere").exit_code == 0, 30, "the relay answers again")
-
-
-@pytest.mark.release
-def test_an_old_release_is_named_and_breaks_nothing(folder: Path) -> None:
-    old = unpack_release("0c7fa85")
-    if old is None:
-        pytest.skip("this checkout lacks the old release")
-    with Cluster(folder, relays=("A", "B"), hosts=(), external={"up": closed_port()}) as cluster:
-        a, b = cluster.relays.values()
-        edit(a, "[admin]\n", '[admin]\npeers = "change"\n')
-        b.server.command = from_release(old, b.server.command)
-        cluster.start()
-        wait_members(cluster, admin_calls(cluster))
-        for entry, other in ((a, "relay-b"), (b, "relay-a")):
-            result = ask(entry, "queue")
-            assert result.exit_code == 0
-            assert result.stderr.startswith(f"smtpmesh: {other}: ")
-            assert "older release" in result.stderr
 
 
 @pytest.mark.peer("initdb")

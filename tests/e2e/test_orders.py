@@ -1,4 +1,4 @@
-"""Standing orders in real relays: beside release 0.5.0, over an upgrade and a rollback, and in PostgreSQL."""
+"""Standing orders in real relays: with an absent node, and in PostgreSQL."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.support.processes.one_relay import send
 from tests.support.processes.operator_commands import ask, edit, smtpmesh, stop
-from tests.support.processes.releases import from_release, unpack_release
 from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
 from tests.support.servers.keeper import Keeper
 from tests.support.servers.postgresql import postgresql
@@ -51,50 +50,6 @@ def start(cluster: Cluster, *relays: Relay) -> None:
 def allow_changes(cluster: Cluster) -> None:
     for relay in cluster.relays.values():
         edit(relay, "[admin]\n", '[admin]\npeers = "change"\n')
-
-
-@pytest.mark.release
-def test_no_order_is_lost_and_no_undone_one_returns_beside_release_0_5_0(folder: Path) -> None:
-    if (old := unpack_release("46fd5f4f")) is None:
-        pytest.skip("this checkout does not have the commit 46fd5f4f")
-    with (
-        Keeper() as keeper,
-        Cluster(folder, relays="AB", hosts=(), external={"main": keeper.port, "spare": keeper.port}) as cluster,
-    ):
-        a, b = cluster.relays.values()
-        calls = admin_calls(cluster)
-        current = {relay.name: relay.server.command for relay in (a, b)}
-
-        def run_as(relay: Relay, *, is_old: bool) -> set[str]:
-            stop(relay)
-            relay.server.command = from_release(old, current[relay.name]) if is_old else current[relay.name]
-            start(cluster, relay)
-            wait_members(cluster, calls)
-            return list_orders(cluster, relay)
-
-        def undo_as_0_5_0() -> None:
-            for relay in (a, b):
-                calls.call(relay.name, "UndrainHost", host="main")
-                calls.call(relay.name, "Unpin", class_id="default")
-            order(b, "sender", "resume", "sender:ann@demo.test")
-
-        allow_changes(cluster)
-        b.server.command = from_release(old, b.server.command)
-        cluster.start()
-        wait_members(cluster, calls)
-        give_all(a)
-        assert list_orders(cluster, b) == ALL
-        assert run_as(b, is_old=False) == ALL
-        assert run_as(a, is_old=True) == ALL
-        undo_as_0_5_0()
-        assert run_as(a, is_old=False) == set()
-
-        stop(b)
-        shutil.rmtree(b.data_dir)
-        wait_until(lambda: "left" in order(a, "nodes"), 30, "the other relay is known to have stopped")
-        start(cluster, b)
-        wait_members(cluster, calls)
-        assert [list_orders(cluster, relay) for relay in (a, b)] == [set(), set()]
 
 
 def test_an_order_fails_for_an_absent_node_unless_that_has_stopped_without_mail(folder: Path) -> None:

@@ -63,8 +63,8 @@ def test_the_script_adds_the_packages_and_a_failure_ends_only_its_loop(tmp_path:
     ]
 
 
-@pytest.mark.parametrize("release", RELEASES if FULL else RELEASES[-1:])
-def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path, release: str) -> None:
+def test_a_rolling_upgrade_loses_nothing_and_doubles_nothing(folder: Path) -> None:
+    release = RELEASES[-1]
     letters = "ABCDE" if FULL else "ABC"
     if (old := unpack_release(release)) is None:
         pytest.skip(f"this checkout does not have the commit {release}")

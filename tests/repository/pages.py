@@ -13,7 +13,6 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCS = sorted((ROOT / "docs").glob("*.md"))
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *DOCS]
 GROUPS = tomllib.loads((ROOT / "docs" / "contents.toml").read_text("utf-8"))
-MOVED = tomllib.loads((ROOT / "docs" / "moved.toml").read_text("utf-8"))
 FENCE = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 CLAMD_CONF = "AlertExceedsMax"
 """The first word of the block for clamd.conf, with which tests/e2e/test_clamav.py starts a real clamd."""

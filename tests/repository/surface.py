@@ -1,6 +1,7 @@
-"""What programs and operators build on, as lines of text; `python3 -m tests.repository.surface` prints them.
+"""What programs and operators build on, as lines of text.
 
-The file `surface.txt` records what must stay. A release adds its new names to it.
+The file `surface.txt` records what must stay: the names that the pages for users show. For a release,
+`python3 -m tests.repository.surface` prints its new content.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Nodes
 from smtp_edge.tools.web.server import build_application
 from smtpmesh.admin.v1 import admin_pb2
-from smtpmesh.gossip.v1 import gossip_pb2
+from tests.repository.pages import DOCS, ROOT
 from tests.unit.smtp_edge.admin.metric_samples import SAMPLE
 
-ROOT = Path(__file__).resolve().parents[2]
+FOR_DEVELOPERS = ("architecture", "contributing", "queue-internals")
 RECORD = Path(__file__).with_name("surface.txt")
 PYTHON_MODULES = (
     "smtp_edge.auth.api",
@@ -55,12 +56,29 @@ def collect_surface() -> set[str]:
         *list_commands(cli),
         *list_configuration(Settings),
         *list_definitions(admin_pb2),
-        *list_definitions(gossip_pb2),
         *list_http_routes(),
         *list_metrics(),
         *list_plugins(),
         *(line for name in PYTHON_MODULES for line in list_python(name)),
     }
+
+
+def select_shown(lines: set[str]) -> set[str]:
+    """Leave out the Python names and console routes that no page for users has. The reference shows all others."""
+    pages = [ROOT / "README.md", *(page for page in DOCS if page.stem not in FOR_DEVELOPERS)]
+    text = "\n".join(page.read_text("utf-8") for page in pages)
+    words = set(re.findall(r"\w+", text))
+    console = (ROOT / "docs" / "console.md").read_text("utf-8")
+
+    def is_shown(line: str) -> bool:
+        if line.startswith("python "):
+            name = next(line.partition(f"{module}.")[2] for module in PYTHON_MODULES if f" {module}." in line)
+            return words.issuperset(re.findall(r"\w+", name))
+        if line.startswith("http console "):
+            return "POST" in line and line.rpartition("/")[2] in re.findall(r"[`/](\w+)[`\"' ]", console)
+        return True
+
+    return set(filter(is_shown, lines))
 
 
 def list_commands(command: click.Command, path: str = "smtpmesh") -> Iterator[str]:
@@ -175,4 +193,4 @@ def list_parameters(path: str, value: Any) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    print(*sorted(collect_surface()), sep="\n")
+    print(*sorted(select_shown(collect_surface())), sep="\n")

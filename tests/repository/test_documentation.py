@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from router.decision import HopState
 from smtp_edge.cli import cli
-from tests.repository.pages import DOCS, FENCE, GROUPS, MOVED, PAGES, ROOT
+from tests.repository.pages import DOCS, FENCE, GROUPS, PAGES, ROOT
 
 PACKAGES = ("smtp_edge", "router", "gossip")
 FOLDERS = {
@@ -28,16 +28,6 @@ MODULE = re.compile(r"(?<![\w/.-])(?:smtp_edge|tests)(?:\.\w+)+")
 """Not `router` and `gossip`: in the pages, these begin configuration keys and log events."""
 PAGES_OF_TESTS = sorted(ROOT.glob("tests/**/*.md"))
 NOT_OF_THE_REPOSITORY = {"tests/unit/PACKAGE"}
-PUBLISHED_NAMES = """
-    README CHANGELOG addresses architecture automation backup builtin-sinks certificates checks configuration console
-    contributing delivery-events delivery-guarantees deploy direct-delivery finding-mail gossip http-submission
-    install limits oauth operations performance postfix postgresql priorities provider-apis queue-internals refusals
-    rfc routing security senders sendmail sinks tables testing-failover
-    apply canaries certbot feedback getting-started glossary index kubernetes load-balancer logs mail-flow old-devices
-    on-call proxies reference-commands reference-findings reference-keys reference-log reference-metrics
-    reference-sinks retries second-copies sizing upgrade
-"""
-"""The pages of earlier releases, whose names are in runbooks and bookmarks."""
 
 
 def anchors(page: Path) -> set[str]:
@@ -154,20 +144,11 @@ def test_the_docs_command_lists_the_pages_by_group() -> None:
     assert {"README", "CHANGELOG", "node.example.toml", "admin.proto"} <= {*others.split()}
 
 
-@pytest.mark.parametrize("name", PUBLISHED_NAMES.split())
-def test_the_name_of_a_page_keeps_working(name: str) -> None:
-    assert CliRunner().invoke(cli, ["docs", name]).stdout.startswith(("# ", "## "))
-
-
 def place_exists(place: str) -> bool:
     """Return True if PAGE or PAGE#SECTION is a present page of the manual, or one of its sections."""
     name, _, anchor = place.partition("#")
     page = ROOT / "docs" / f"{name.removesuffix('.md')}.md"
     return page.exists() and (not anchor or anchor in anchors(page))
-
-
-def test_each_former_page_leads_to_a_present_place() -> None:
-    assert [name for name, place in MOVED.items() if place_exists(name) or not place_exists(place)] == []
 
 
 @pytest.mark.slow
@@ -177,7 +158,7 @@ def test_the_places_that_the_product_names_exist() -> None:
     places = re.findall(r"smtpmesh docs ([a-z][a-z-]*(?:#[\w-]+)?)[` ]", source)
     places += re.findall(r"docs/([a-z-]+\.md(?:#[\w-]+)?)", source)
     assert "install#start-over" in places
-    assert [place for place in sorted(set(places)) if not place_exists(MOVED.get(place, place))] == []
+    assert [place for place in sorted(set(places)) if not place_exists(place)] == []
 
 
 def test_the_layers_of_the_architecture_are_those_of_the_import_contracts() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repository.pages import GROUPS, MOVED, ROOT
+from tests.repository.pages import GROUPS, ROOT
 
 
 @pytest.mark.release
@@ -24,7 +24,3 @@ def test_the_site_has_every_page_in_its_navigation_and_in_its_search(tmp_path: P
         assert f">{group}<" in navigation
         assert [name for name in names if f'"docs/{name}.html"' not in navigation] == []
         assert [name for name in names if f'"docs/{name}"' not in index] == []
-    for name, place in MOVED.items():
-        page, mark, anchor = place.partition("#")
-        assert f"url={page}.html{mark}" in (tmp_path / "docs" / f"{name}.html").read_text("utf-8")
-        assert not anchor or f'id="{anchor}"' in (tmp_path / "docs" / f"{page}.html").read_text("utf-8")

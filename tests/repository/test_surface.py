@@ -1,4 +1,4 @@
-"""Programs written against an earlier commit keep working: every name that was offered still is."""
+"""Programs that follow the manual of the last release keep working: every name that it shows is still offered."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ class NodeAnswer(Generic[T_co]):
     required: bool = True
     """False if the caller's purpose is served without this node, so that a failure only needs to be mentioned."""
     peer_rights: str = ""
-    """The `admin.peers` that another node advertises. Empty if it is unknown, as with a release before 0.6.0."""
+    """The `admin.peers` that another node advertises. Empty if it is unknown."""
     has_left: bool = False
     """True if the node has stopped cleanly without mail. Any other silent node may be cut off, and go on sending."""
     is_running: bool = False

@@ -282,7 +282,7 @@ class _Coverage:
 def _is_contradicted(seen: _Seen, failing: _Coverage, watched: _Coverage) -> bool:
     """Return True if a node that could not report its successes has watched the provider without meeting a failure.
 
-    That node may have been cut off, or either one ran a release before 0.6.0. It may also have been idle, so it says
+    That node may have been cut off. It may also have been idle, so it says
     nothing about a fault that only mail can show.
     """
     if seen.sighting.untested_s:

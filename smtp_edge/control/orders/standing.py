@@ -77,7 +77,7 @@ def find_valid(facts: Facts, kind: str, node: str) -> dict[str, OrderInForce]:
 def plan_endings(facts: Facts, members: Collection[str]) -> Iterator[Fact]:
     """Yield an undo for each order to the cluster that all these members have undone for themselves.
 
-    The commands of releases before 0.6.0 undo an order in that way. A node that joins must not obey it then. The undo
+    A program may undo an order in that way, at each node. A node that joins must not obey it then. The undo
     beats only that order, and none that was given later.
     """
     for kind in KINDS:

@@ -19,7 +19,7 @@ import grpc
 from gossip.linkstate import NodeId
 from gossip.transport.local_member import Gossip
 from smtp_edge.control.shared_facts.catch_up import CatchUp
-from smtp_edge.control.shared_facts.journal import PAGE_COUNT, Fact, Journal, JournalError, Page
+from smtp_edge.control.shared_facts.journal import Fact, Journal, JournalError, Page
 from smtpmesh.feedback.v1 import feedback_pb2 as pb
 
 if TYPE_CHECKING:
@@ -128,9 +128,9 @@ def encode_page(page: Page) -> pb.ListFactsResponse:
 
 
 def decode_page(response: pb.ListFactsResponse) -> Page:
-    """Decode a response. Of a release before 0.5.0, only a page that is not full shows that no entries follow."""
+    """Decode a response."""
     facts = [_decode(fact) for fact in response.facts if math.isfinite(fact.version)]
-    return Page(facts, response.position, len(response.facts) >= PAGE_COUNT and not response.has_all_entries)
+    return Page(facts, response.position, not response.has_all_entries)
 
 
 def _encode(fact: Fact) -> pb.Fact:

@@ -4,8 +4,8 @@ Those releases have only the column `last_reply`, and read their notes from it:
 
     550 no [about unknown at dot, code 550; 5yz; stays at host:a; refused by host:a since 2026-01-01T00:00:00.250Z]
 
-That column is still written, so that they can open the queue and take over its mail. It is read only for a row that one
-of them has changed. Nodes also pass the part in brackets to each other (XREFUSAL). No other module reads this text.
+That column is still written, for searches. It is read only for a row that one of those releases has
+written. Nodes also pass the part in brackets to each other (XREFUSAL). No other module reads this text.
 """
 
 from __future__ import annotations
@@ -77,11 +77,7 @@ _PLAIN_HOLDS = {str(hold): hold for hold in (BY_OPERATOR, AFTER_RESTORE, FROM_OL
 
 
 def write_text(wait: Wait) -> str:
-    """Return the text by which release 0.1.0 handles the delivery as this one would, as far as it can.
-
-    Such a release recognises the hold of a stop or limit only if nothing else is in the text. It treats several holds
-    as the operator's, so that `sender resume` there releases nothing that somebody else holds.
-    """
+    """Return the text for the column `last_reply`. `parse_text` reads it back, as far as a text can say."""
     text = wait.summary.replace(_OPENING, " (about ")  # a reply must not imitate a note
     if wait.refusal is None or (len(wait.holds) == 1 and wait.holds[0].is_of_sender):
         return text[:CHARACTERS_MAX]

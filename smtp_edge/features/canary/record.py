@@ -244,10 +244,7 @@ class HostRecord(Struct, frozen=True, array_like=True):
         return replace(self, verdict=self.verdict.with_found(numbers)) if self.verdict is not None else self
 
     def with_conclusions(self, timeout_s: float, wall_ms: int) -> HostRecord:
-        """Return the record with what follows from its arrivals, such as the host's return.
-
-        Every node concludes this, because a node of release 0.8.0 reports only the arrivals themselves.
-        """
+        """Return the record with what follows from its arrivals, such as the host's return."""
         record = self.with_found(self.arrived)
         if self.last is not None and self.last.took_ms <= 1000 * timeout_s:
             record = record.merge(HostRecord(punctual=(self.newest,)))

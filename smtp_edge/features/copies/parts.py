@@ -68,7 +68,7 @@ def encode_position(position: LineagePosition | None) -> pb.Mark:
 
 
 def decode_position(mark: pb.Mark) -> LineagePosition | None:
-    """Convert a position from protobuf. Returns None if it is unset, as by early 0.1.0 builds."""
+    """Convert a position from protobuf. Returns None if it is unset."""
     return LineagePosition(mark.start, mark.stored) if mark.start else None
 
 

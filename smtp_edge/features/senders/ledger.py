@@ -12,7 +12,7 @@ free before it fell silent is set aside. Only a majority gets the remainder of t
 A node that has restarted since does not know what was free then, and sets aside a share of the whole limit.
 
 A message is counted before it is stored. If it is refused after all, the count is given back. Counts can only grow, so
-what is given back has counts of its own, which are subtracted. Releases before 0.2.0 pass them on, but ignore them.
+what is given back has counts of its own, which are subtracted.
 
 This module does no I/O. `now` arguments are monotonic seconds, and `wall` arguments Unix seconds.
 """

@@ -1,7 +1,6 @@
 """Parses the operator's list of nodes, and builds the command that starts the receiver of each.
 
-The list has a line for each node. `smtpmesh invite` and `apply` add the node's name, in the form of a comment, so that
-releases up to 0.9.0 can read the file too:
+The list has a line for each node. `smtpmesh invite` and `apply` add the node's name, in the form of a comment:
 
     admin@mx2                       written by the operator
     admin@mx3  # 'mx3'              the node mx3 has answered there

@@ -27,7 +27,7 @@ def one_input(data: bytes) -> None:
         return
     for envelope, transfer, text in filter(None, map(parse_frame, frames)):
         assert parse_frame(build_frame(envelope, transfer, text)[LENGTH_BYTES:]) == (envelope, transfer, text)
-        words = " ".join(build_parameters(transfer, "STATE"))
+        words = " ".join(build_parameters(transfer))
         path = parse_path_argument(f"FROM:<{envelope.sender}> {words}", "FROM", null_allowed=True)
         assert (path.address, parse_transfer(path.parameters)) == (envelope.sender, transfer)
         for item in envelope.recipients:

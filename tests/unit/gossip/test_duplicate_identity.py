@@ -54,18 +54,6 @@ def test_the_refused_machine_does_not_take_over_while_the_other_one_restarts() -
     assert not found.is_refused(NODE, NEWER, 6.0 + REFUSED_S)
 
 
-def test_peers_that_name_no_instance_may_replace_a_live_session_three_times() -> None:
-    found = DuplicateIdentities()
-    assert [found.keeps_session(NODE, 0, 0, 0.1, float(second)) for second in range(5)] == [
-        None,
-        None,
-        None,
-        True,
-        True,
-    ]
-    assert found.keeps_session(NODE, 0, 0, 0.1, 30.0) is None
-
-
 @pytest.mark.slow
 @given(st.text(max_size=40))
 def test_any_instance_header_is_read_as_a_number_or_as_zero(text: str) -> None:

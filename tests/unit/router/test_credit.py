@@ -70,13 +70,6 @@ def test_urgent_mail_has_credit_of_its_own() -> None:
     assert (send_all(engine, now=1), send_all(engine, now=1, query=urgent)) == ([], [peer(2)] * 2)
 
 
-@pytest.mark.parametrize(("backlog", "sent"), [(0, 5), (3, 2), (50, 0)])
-def test_the_credit_of_an_earlier_release_follows_from_its_capacity_and_backlog(backlog: int, sent: int) -> None:
-    engine = build_sender()
-    receive_credit(engine, peer(2), Credit(backlog), now=0)
-    assert len(send_all(engine, now=0)) == sent
-
-
 @pytest.mark.parametrize(
     ("delivered_mps", "forwarded_mps", "its_exit_mmps", "its_onward_mmps", "is_used"),
     [

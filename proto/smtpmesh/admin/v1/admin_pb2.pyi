@@ -237,7 +237,7 @@ class GetStatusResponse(_message.Message):
     def copies(self) -> Global___SecondCopies: ...
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
-        """the findings that are no notes, for earlier clients"""
+        """the findings that are no notes"""
 
     @_builtins.property
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
@@ -253,11 +253,11 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def queue(self) -> Global___GetQueueResponse:
-        """only the totals; absent until they are counted, and before release 0.9.0"""
+        """only the totals; absent until they are counted"""
 
     @_builtins.property
     def hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostCondition]:
-        """of this node's smart hosts; none before release 0.9.0"""
+        """of this node's smart hosts"""
 
     def __init__(
         self,
@@ -714,7 +714,7 @@ class NextHop(_message.Message):
     samples: _builtins.int
     """recent attempts behind availability and reliability; below 10, both are mostly assumed"""
     length: _builtins.float
-    """of the link, for shortest paths: 1 if it is healthy and near; 0 from releases before 0.5.0"""
+    """of the link, for shortest paths: 1 if it is healthy and near"""
     arrival_s: _builtins.float
     """how long a smart host's last canary took; absent without canaries that arrive"""
     site: _builtins.str
@@ -861,11 +861,11 @@ class RouteEntry(_message.Message):
 
     @_builtins.property
     def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tier]:
-        """the cheapest first; none from releases before 0.3.0"""
+        """the cheapest first"""
 
     @_builtins.property
     def remote_hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemoteHost]:
-        """in GetRoutes only; none from 0.11.0 and earlier"""
+        """in GetRoutes only"""
 
     def __init__(
         self,
@@ -1010,7 +1010,6 @@ class GetRoutesResponse(_message.Message):
     NODE_NAME_FIELD_NUMBER: _builtins.int
     DATABASE_ROOT_FIELD_NUMBER: _builtins.int
     ROUTES_FIELD_NUMBER: _builtins.int
-    PLAN_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     DOMAINS_OMITTED_FIELD_NUMBER: _builtins.int
     OMITTED_BACKLOG_FIELD_NUMBER: _builtins.int
@@ -1024,20 +1023,16 @@ class GetRoutesResponse(_message.Message):
     omitted_backlog: _builtins.int
     """their waiting mail"""
     position: _builtins.str
-    """for WatchEventsRequest.after, to get every change since this table; empty: a release before 0.5.0"""
+    """for WatchEventsRequest.after, to get every change since this table"""
     @_builtins.property
     def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteEntry]: ...
-    @_builtins.property
-    def plan(self) -> Global___Plan:
-        """set only by releases before 0.2.0"""
-
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExitLimit]:
         """the configured limits of the exits that this node uses"""
 
     @_builtins.property
     def hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___HostCondition]:
-        """every smart host of this node; releases before 0.4.0 list none"""
+        """every smart host of this node"""
 
     def __init__(
         self,
@@ -1046,16 +1041,15 @@ class GetRoutesResponse(_message.Message):
         node_name: _builtins.str = ...,
         database_root: _builtins.str = ...,
         routes: _abc.Iterable[Global___RouteEntry] | None = ...,
-        plan: Global___Plan | None = ...,
         limits: _abc.Iterable[Global___ExitLimit] | None = ...,
         domains_omitted: _builtins.int = ...,
         omitted_backlog: _builtins.int = ...,
         hosts: _abc.Iterable[Global___HostCondition] | None = ...,
         position: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["plan", b"plan"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_root", b"database_root", "domains_omitted", b"domains_omitted", "hosts", b"hosts", "limits", b"limits", "node_id", b"node_id", "node_name", b"node_name", "omitted_backlog", b"omitted_backlog", "plan", b"plan", "position", b"position", "routes", b"routes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_root", b"database_root", "domains_omitted", b"domains_omitted", "hosts", b"hosts", "limits", b"limits", "node_id", b"node_id", "node_name", b"node_name", "omitted_backlog", b"omitted_backlog", "position", b"position", "routes", b"routes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1140,38 +1134,6 @@ class ExitLimit(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__used) -> _WhichOneofReturnType__used | None: ...
 
 Global___ExitLimit: _TypeAlias = ExitLimit  # noqa: Y015
-
-@_typing.final
-class Plan(_message.Message):
-    """The common routing plan of releases before 0.2.0. Nodes with the same digest follow the same plan."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DIGEST_FIELD_NUMBER: _builtins.int
-    AGE_S_FIELD_NUMBER: _builtins.int
-    MADE_FIELD_NUMBER: _builtins.int
-    SHARES_MOVED_FIELD_NUMBER: _builtins.int
-    digest: _builtins.str
-    age_s: _builtins.float
-    made: _builtins.int
-    """since the start"""
-    shares_moved: _builtins.int
-    """times that a new plan changed a share by a tenth or more"""
-    def __init__(
-        self,
-        *,
-        digest: _builtins.str = ...,
-        age_s: _builtins.float = ...,
-        made: _builtins.int = ...,
-        shares_moved: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "digest", b"digest", "made", b"made", "shares_moved", b"shares_moved"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Plan: _TypeAlias = Plan  # noqa: Y015
 
 @_typing.final
 class ExplainRequest(_message.Message):
@@ -1387,7 +1349,7 @@ class WhatIfResponse(_message.Message):
     current_load: _builtins.bool
     """the load is what clients submit now"""
     period_s: _builtins.float
-    """as in the request; 0 from releases before 0.5.0, which ignore limits"""
+    """as in the request"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassForecast]: ...
     def __init__(
@@ -1922,9 +1884,7 @@ class Link(_message.Message):
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
     condition: _builtins.str
-    """The state as in HostCondition, as far as the node that answers knows it, or no-news if the origin is unreachable.
-    Empty before release 0.9.0.
-    """
+    """The state as in HostCondition, as far as the node that answers knows it, or no-news if the origin is unreachable."""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -3008,7 +2968,7 @@ class SearchResponse(_message.Message):
     keeps_subjects: _builtins.bool
     """the setting queue.history_subjects"""
     knows_attempts: _builtins.bool
-    """false: a release before 0.3.0, which ignores the filter's fields about attempts"""
+    """always true"""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___MailRecord]: ...
     def __init__(
@@ -3155,7 +3115,7 @@ class MailOutcome(_message.Message):
     cause: _builtins.str
     """why the mail waits or was late, as in QueuedDelivery"""
     recipient_count: _builtins.int
-    """also of those that `recipients_max` leaves out; 0 from earlier releases"""
+    """also of those that `recipients_max` leaves out"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """passed (to another node), expanded (by a list or an alias)"""
@@ -4193,7 +4153,7 @@ class Sighting(_message.Message):
     own_since_unix_s: _builtins.float
     """from then on other nodes could use the provider; 0: none has said so"""
     is_compared: _builtins.bool
-    """the other nodes were asked for their successes; releases before 0.6.0 do not ask"""
+    """the other nodes were asked for their successes"""
     waiting_max: _builtins.int
     @_builtins.property
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]: ...
@@ -5389,7 +5349,7 @@ class DrainHostResponse(_message.Message):
     node_name: _builtins.str
     changed: _builtins.bool
     passed_on: _builtins.bool
-    """the node passes the order on; releases before 0.6.0 do not"""
+    """the node passes the order on"""
     def __init__(
         self,
         *,
@@ -5442,7 +5402,7 @@ class UndrainHostResponse(_message.Message):
     node_name: _builtins.str
     changed: _builtins.bool
     passed_on: _builtins.bool
-    """the node passes the order on; releases before 0.6.0 do not"""
+    """the node passes the order on"""
     def __init__(
         self,
         *,
@@ -5502,7 +5462,7 @@ class PinResponse(_message.Message):
     PASSED_ON_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     passed_on: _builtins.bool
-    """the node passes the order on; releases before 0.6.0 do not"""
+    """the node passes the order on"""
     @_builtins.property
     def pin(self) -> Global___PinnedClass: ...
     def __init__(
@@ -5557,7 +5517,7 @@ class UnpinResponse(_message.Message):
     node_name: _builtins.str
     changed: _builtins.bool
     passed_on: _builtins.bool
-    """the node passes the order on; releases before 0.6.0 do not"""
+    """the node passes the order on"""
     def __init__(
         self,
         *,

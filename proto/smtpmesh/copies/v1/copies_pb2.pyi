@@ -98,11 +98,11 @@ class Opening(_message.Message):
     owner_name: _builtins.str
     @_builtins.property
     def lineage(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mark]:
-        """the last mark of each recent start, oldest first; empty from early 0.1.0 builds"""
+        """the last mark of each recent start, oldest first"""
 
     @_builtins.property
     def machine(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """node ids of all workers of the owner's machine; empty from releases before 0.2.0"""
+        """node ids of all workers of the owner's machine"""
 
     def __init__(
         self,
@@ -277,7 +277,7 @@ class Receipt(_message.Message):
 
     @_builtins.property
     def adoptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """of each taken message at the keeper; empty from early 0.1.0 builds, which counts as 1"""
+        """of each taken message at the keeper"""
 
     def __init__(
         self,

@@ -822,11 +822,11 @@ class NodePayload(_message.Message):
     has_orders: _builtins.bool
     """its journal of orders is not empty"""
     counts_machines: _builtins.bool
-    """in a vote on a takeover it counts machines; releases before 0.6.0 count workers"""
+    """always true; without it, 0.12.0 also counts the votes on a takeover by worker"""
     shares_evidence: _builtins.bool
     """it answers the failures in LoadPayload.evidence with its successes"""
     cannot_store: _builtins.bool
-    """it lacks its database or a required keeper; 0.6.0 and earlier do not say"""
+    """it lacks its database or a required keeper"""
     forwards_calls: _builtins.bool
     """its mesh.forward_calls: it carries tunnels for other members"""
     @_builtins.property
@@ -1150,36 +1150,19 @@ Global___TakenConnectionsPayload: _TypeAlias = TakenConnectionsPayload  # noqa: 
 
 @_typing.final
 class RevealedLimitsPayload(_message.Message):
-    """Limits that an exit has revealed by its replies; 0: none.
-    Fields 1 to 4 and 7 are set only by early 0.1.0 builds, and are ignored.
-    """
+    """Limits that an exit has revealed by its replies; 0: none."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    PER_MINUTE_FIELD_NUMBER: _builtins.int
-    FINDING_FIELD_NUMBER: _builtins.int
-    PLACED_FIELD_NUMBER: _builtins.int
-    CONFIRMED_FIELD_NUMBER: _builtins.int
     CONNECTIONS_MAX_FIELD_NUMBER: _builtins.int
     RECIPIENTS_MAX_FIELD_NUMBER: _builtins.int
-    TRIED_FIELD_NUMBER: _builtins.int
     RATE_MILLI_FIELD_NUMBER: _builtins.int
     IS_OF_ACCOUNT_FIELD_NUMBER: _builtins.int
     COUNTS_RECIPIENTS_FIELD_NUMBER: _builtins.int
-    per_minute: _builtins.int
-    """messages, from all nodes"""
-    finding: _builtins.int
-    """numbers what nodes find out about `per_minute`; the highest counts"""
-    placed: _builtins.int
-    """messages from the origin in the minute before the finding, if their sum is `per_minute`"""
-    confirmed: _builtins.int
-    """how often more was tried in vain"""
     connections_max: _builtins.int
     """from the origin"""
     recipients_max: _builtins.int
     """of a message"""
-    tried: _builtins.int
-    """messages beyond `per_minute` that the origin tries"""
     rate_milli: _builtins.int
     """messages in 1000 s, from the origin"""
     is_of_account: _builtins.bool
@@ -1189,24 +1172,17 @@ class RevealedLimitsPayload(_message.Message):
     def __init__(
         self,
         *,
-        per_minute: _builtins.int = ...,
-        finding: _builtins.int = ...,
-        placed: _builtins.int | None = ...,
-        confirmed: _builtins.int = ...,
         connections_max: _builtins.int = ...,
         recipients_max: _builtins.int = ...,
-        tried: _builtins.int = ...,
         rate_milli: _builtins.int = ...,
         is_of_account: _builtins.bool = ...,
         counts_recipients: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "placed", b"placed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_placed", b"_placed", "confirmed", b"confirmed", "connections_max", b"connections_max", "counts_recipients", b"counts_recipients", "finding", b"finding", "is_of_account", b"is_of_account", "per_minute", b"per_minute", "placed", b"placed", "rate_milli", b"rate_milli", "recipients_max", b"recipients_max", "tried", b"tried"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections_max", b"connections_max", "counts_recipients", b"counts_recipients", "is_of_account", b"is_of_account", "rate_milli", b"rate_milli", "recipients_max", b"recipients_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__placed: _TypeAlias = _typing.Literal["placed"]  # noqa: Y015
-    _WhichOneofArgType__placed: _TypeAlias = _typing.Literal["_placed", b"_placed"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__placed) -> _WhichOneofReturnType__placed | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RevealedLimitsPayload: _TypeAlias = RevealedLimitsPayload  # noqa: Y015
 
@@ -1441,7 +1417,7 @@ class LimitUsePayload(_message.Message):
     @_builtins.property
     def refused_after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Whom a learned rate applies to. Each field has a count for the spans of 1/32, 1/16 and so on up to 64
-        seconds. Up to release 0.3.0 the spans began at 1 s. A report with another number of spans is ignored.
+        seconds. A report with another number of spans is ignored.
         the fewest messages after which the host has refused the origin
         """
 

@@ -143,7 +143,7 @@ class Gossip(object):
 
 
 class TunnelsStub(object):
-    """Carries a connection to a member that the caller cannot dial. Releases up to 0.11.0 lack it.
+    """Carries a connection to a member that the caller cannot dial.
     """
 
     def __init__(self, channel):
@@ -160,7 +160,7 @@ class TunnelsStub(object):
 
 
 class TunnelsServicer(object):
-    """Carries a connection to a member that the caller cannot dial. Releases up to 0.11.0 lack it.
+    """Carries a connection to a member that the caller cannot dial.
     """
 
     def Open(self, request_iterator, context):
@@ -187,7 +187,7 @@ def add_TunnelsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Tunnels(object):
-    """Carries a connection to a member that the caller cannot dial. Releases up to 0.11.0 lack it.
+    """Carries a connection to a member that the caller cannot dial.
     """
 
     @staticmethod

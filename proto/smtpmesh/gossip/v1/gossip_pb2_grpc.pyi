@@ -64,7 +64,7 @@ class GossipServicer(metaclass=_abc_1.ABCMeta):
 def add_GossipServicer_to_server(servicer: GossipServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class TunnelsStub:
-    """Carries a connection to a member that the caller cannot dial. Releases up to 0.11.0 lack it."""
+    """Carries a connection to a member that the caller cannot dial."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -75,14 +75,14 @@ class TunnelsStub:
 
 @_typing.type_check_only
 class TunnelsAsyncStub(TunnelsStub):
-    """Carries a connection to a member that the caller cannot dial. Releases up to 0.11.0 lack it."""
+    """Carries a connection to a member that the caller cannot dial."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Open: _aio.StreamStreamMultiCallable[_gossip_pb2.TunnelFrame, _gossip_pb2.TunnelFrame]  # type: ignore[assignment]
     """The caller's first frame names the path, and an empty frame confirms that it is open. All others carry bytes."""
 
 class TunnelsServicer(metaclass=_abc_1.ABCMeta):
-    """Carries a connection to a member that the caller cannot dial. Releases up to 0.11.0 lack it."""
+    """Carries a connection to a member that the caller cannot dial."""
 
     @_abc_1.abstractmethod
     def Open(

@@ -75,7 +75,7 @@ HOLD_NOTICE = "notice of held mail"
 
 _WISHES = {RecipientAction.FAILED: Notify.FAILURE, RecipientAction.DELAYED: Notify.DELAY}
 _FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
-"""What marks a report from a peer of release 0.1.0, which does not name the submitter."""
+"""What marks a report in a queue of release 0.1.0, which does not name the submitter."""
 _ACTION = re.compile(rb"\r\nAction: (\w+)")
 _NO_TEXT = re.compile(rb"\x00|\r(?!\n)|(?<!\r)\n")
 
@@ -204,7 +204,7 @@ def is_report(entry: QueueEntry) -> bool:
     """Return True for a notification that a node of this cluster has built, also after aliases and transfers."""
     if entry.envelope.sender:
         return False
-    # A peer of release 0.1.0 does not name the submitter, so its reports are recognised by their From field.
+    # A queue of release 0.1.0 may not name the submitter, so its reports are recognised by their From field.
     is_known = entry.submitter.strip()
     return _began_as(entry, REPORT, DOUBLE_BOUNCE, HOLD_NOTICE) if is_known else _FORMER_AUTHOR in entry.data.header
 

@@ -4,7 +4,7 @@
     holds        its holds, as a JSON list
     wait         the rest of it, as a JSON object; empty once the delivery has ended
     stuck        derived from it, so that `health` can count without decoding
-    last_reply   derived from it, for searches and for releases before 0.2.0 (`wait_text.py`)
+    last_reply   derived from it, for searches (`wait_text.py`)
     checksum     of `last_reply`
 
 Release 0.1.0 changes only `last_reply` and the state. The checksum then no longer fits, and the text decides.

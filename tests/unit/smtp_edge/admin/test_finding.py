@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -500,22 +499,6 @@ def test_find_lists_what_a_provider_took_since_a_time_whenever_it_arrived(served
     assert find("--via", "b", *since) == [("taken@x.test", 5)]
     (moved,) = find_mail(TwoNodes(served, served), pb.MailFilter(exits=["b"], failed_attempt=True)).messages
     assert moved.first.recipients == ["moved@x.test"]
-
-
-def test_the_mail_of_other_providers_is_dropped_from_the_answer_of_an_earlier_release(served: Served) -> None:
-    class Earlier(TwoNodes):
-        def ask(self, ask: Ask, *, nodes: Collection[str] = ()) -> list[NodeAnswer]:
-            def search_without_filter(request: pb.SearchRequest) -> pb.SearchResponse:
-                request.ClearField("filter")
-                with AdminClient(served.address, None) as client:
-                    page = client.Search(request)
-                page.knows_attempts = False
-                return page
-
-            return [NodeAnswer("a", ask(SimpleNamespace(Search=search_without_filter)))]
-
-    ids = [arrive(served, "ann@x.test", hop=hop, reply="250 ok").entry.queue_id for hop in ("host:a", "host:b")]
-    assert [it.id for it in find_mail(Earlier(served, served), pb.MailFilter(exits=["b"])).messages] == ids[1:]
 
 
 @pytest.mark.slow

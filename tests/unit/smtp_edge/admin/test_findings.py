@@ -119,7 +119,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("node-stopped", "mx1", "critical"), three(MemberState.LEFT, waiting=2) | {"problems": [STRANDED]}),
 ]
 """Facts, each with the only finding that follows from them."""
-OF_COMMANDS = {Cause.QUEUE_LONG, Cause.NOT_ASKED, Cause.EARLIER_RELEASE}
+OF_COMMANDS = {Cause.QUEUE_LONG, Cause.NOT_ASKED}
 """The causes that depend on who asks, and so are in no metric or log."""
 REPORTED = [cause for cause in Cause if cause not in OF_COMMANDS.union(row[0] for row, _ in JUDGED)]
 TABLE = JUDGED + [((str(it), "x", it.level.word), {"problems": [Finding(it, "x", it.level, "it")]}) for it in REPORTED]
@@ -280,20 +280,15 @@ def test_the_log_has_the_beginning_each_change_of_level_and_the_end(served: Serv
     assert [(line["event"], line.get("severity")) for line in lines] == expected
 
 
-def test_a_node_of_an_earlier_release_is_judged_by_the_same_rules_and_merged_with_the_others() -> None:
-    hop = pb.NextHop(hop="host:out", state="down", verdict="edge-down", reason="refused")
-    old = NodeState(
-        pb.GetStatusResponse(room={"headroom_permille": 1000}, problems=[{"key": "task:x", "text": "x"}]),
-        pb.GetQueueResponse(classes=[{"class_id": "default", "count": 3}]),
-        pb.GetRoutesResponse(routes=[{"class_id": "default", "next_hops": [hop]}]),
-    )
+def test_the_findings_of_several_nodes_are_merged() -> None:
+    worse = pb.Finding(cause="exit-down", subject="out", level="critical", waiting=3, since="2026-03-01T12:00:00Z")
+    first = report_finding(worse)
     told = pb.Finding(cause="exit-down", subject="out", level="warning", waiting=2, since="2026-03-01T12:00:00Z")
-    new = report_finding(told)
-    report = merge_answers([NodeAnswer("a", old), NodeAnswer("b", new), NodeAnswer("c", failure=Failure.CLOSED)])
+    answers = [NodeAnswer("a", first), NodeAnswer("b", report_finding(told)), NodeAnswer("c", failure=Failure.CLOSED)]
+    report = merge_answers(answers)
     assert [(it.key, it.level.word, it.nodes, it.waiting) for it in report.findings] == [
         ("exit-down:out", "critical", ("a", "b"), 5),
         ("not-asked:c", "unknown", ("c",), 0),
-        ("earlier-release:task:x", "warning", ("a",), 0),
     ]
 
 

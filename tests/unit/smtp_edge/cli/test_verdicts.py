@@ -18,13 +18,11 @@ def test_only_the_verdicts_in_the_table_are_explained() -> None:
     assert show_routes(answer).endswith("\n\nno-gain: mail would not leave the cluster sooner through this node")
 
 
-def test_the_wide_table_has_the_room_and_names_a_plan_only_if_the_node_sends_one() -> None:
+def test_the_wide_table_has_the_room() -> None:
     answer = pb.GetRoutesResponse(node_name="mx1", database_root="12ab")
     answer.routes.add(class_id="default").next_hops.add(hop="peer:b", label="b", verdict="chosen", gain=7)
     title, _, _, head, row = show_routes(answer, wide=True).splitlines()[:5]
     assert (title, head.split()[-2], row.split()[-1]) == ("routing table of mx1, database 12ab", "room", "7")
-    answer.plan.digest, answer.plan.age_s = "34cd", 2
-    assert show_routes(answer, wide=True).startswith("routing table of mx1, database 12ab, plan 34cd of 2 s ago\n")
 
 
 def test_the_table_has_a_column_for_the_tier_only_if_there_are_several() -> None:

@@ -24,7 +24,6 @@ EXAMPLE = Path(__file__).resolve().parents[4] / "deploy" / "node.example.toml"
         ("[node]", "[node]\nqqq = 1", "node.qqq: unknown key; known keys: data_dir, hostname, name, tags, workers, zone"),
         ("[node]", "[node]\ndata_dir = 3", "node.data_dir: must be a path in quotes, not 3"),
         ("[node]", "[queue]\nretry_frist_s = 1\n[node]", "queue.retry_frist_s: unknown key; did you mean retry_first_s?"),
-        ("[[listener]]", "[[listener]]\nxclient_networks = []", 'listener[0].xclient_networks: unknown key; use a [[sink]] with use = "xclient" and with = { networks = [...] } instead'),
         ("[node]", "[queue]\nretry_first_s = -1\n[node]", "queue.retry_first_s: must be greater than 0, not -1"),
         ("[node]", "[queue]\nlifetime_s = 'x'\n[node]", "queue.lifetime_s: must be a number, not 'x'"),
         ("[node]", "[queue]\nlifetime_s = inf\n[node]", "queue.lifetime_s: must be a finite number, not inf"),

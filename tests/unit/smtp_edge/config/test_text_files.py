@@ -25,8 +25,6 @@ SAVED = {
     "CR": lambda text: text.replace("\n", "\r").encode(),
     "UTF-16 with a mark": lambda text: text.encode("utf-16"),
     "UTF-16, big-endian, with a mark": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
-    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
-    "UTF-32": lambda text: text.encode("utf-32"),
     "blank ends": lambda text: (text.replace("\n", "  \n") + "\n \n").encode(),
 }
 EVERY_FORM = pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)

@@ -31,7 +31,6 @@ SmtpCluster.wait_for.__kwdefaults__["timeout_s"] = 7
 """Takes away the paths through other relays, the second host of a sink, and second copies."""
 QUIET = ("-p", "no:cacheprovider", "-p", "no:asyncio")
 PLUGIN = "smtp_edge.pytest_plugin"
-OTHER_NAME = "smtp_edge.simulation.pytest_plugin"
 
 
 def run_examples(pytester, cluster_file):
@@ -107,18 +106,17 @@ def test_a_fixture_says_in_one_line_that_it_cannot_run_on_a_system(pytester, mon
 
 @pytest.mark.parametrize("entry_point", [True, False], ids=["with the entry point", "alone"])
 @pytest.mark.parametrize("by_option", [True, False], ids=["option", "conftest"])
-@pytest.mark.parametrize("names", [[PLUGIN], [OTHER_NAME], [PLUGIN, OTHER_NAME]], ids=" ".join)
-def test_the_plugin_loads_under_each_of_its_names(
-    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, names: list[str], by_option: bool, entry_point: bool
+def test_the_plugin_loads_by_its_name(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, by_option: bool, entry_point: bool
 ) -> None:
     installed = pytester.mkdir("smtpmesh.dist-info")
     (installed / "METADATA").write_text("Name: smtpmesh\n")
     (installed / "entry_points.txt").write_text(f"[pytest11]\nsmtpmesh = {PLUGIN}\n")
     pytester.syspathinsert()
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "" if entry_point else "1")
-    pytester.makeconftest("" if by_option else f"pytest_plugins = {names}")
+    pytester.makeconftest("" if by_option else f"pytest_plugins = {[PLUGIN]}")
     pytester.makepyfile(test_example="import pytest\n@pytest.mark.mesh(seed=7)\ndef test_it(mesh): mesh.host('s1', 40)")
-    options = [f"-p{name}" for name in names] if by_option else []
+    options = [f"-p{PLUGIN}"] if by_option else []
     pytester.runpytest_inprocess(*options, *QUIET, "-q", "--strict-markers").assert_outcomes(passed=1)
 
 

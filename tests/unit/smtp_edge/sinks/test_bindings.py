@@ -15,7 +15,7 @@ from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import PRIORITY_MAX, Avoid, NextHop, Route, RouteRequest, Sink, Unreachable, offload
-from smtp_edge.sinks.engine.bindings import BUILT_IN, PACKAGE, digest_of, find_class, load_bindings
+from smtp_edge.sinks.engine.bindings import digest_of, load_bindings
 from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError, SinkTimeout
 from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 from smtp_edge.sinks.loop_watchdog import steps
@@ -349,9 +349,3 @@ def test_the_digest_says_which_sinks_are_bound_and_when() -> None:
     assert same == digest(**{"with": {"address": "there:2"}}) == digest(name="clamav")
     others = {digest(name="scan"), digest(rule="rcpt to=*"), digest(priority=1), digest(on_failure="accept")}
     assert len({same, *others}) == 5
-
-
-@pytest.mark.parametrize("parent", ["smtp_edge", "smtp_edge.features"])
-def test_a_built_in_sink_loads_by_the_module_that_it_had_in_an_earlier_release(parent):
-    for name, path in BUILT_IN.items():
-        assert find_class(path.replace(PACKAGE, f"{parent}.applications.")) is find_class(name)

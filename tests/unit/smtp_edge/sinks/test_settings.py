@@ -52,6 +52,11 @@ def load(use: str, **settings: object) -> Any:
         ("maildir", {"root": "/a", "over_quota": "maybe"}, "with.over_quota: must be one of"),
         ("mtahooks", {"url": "http://[::1]/", "stages": ["dinner"]}, "with.stages[0]: must be one of 'connect', "),
         ("ratelimit", {"by": "colour", "per_s": "1h"}, "not 'colour'; with.per_s: must be a number, not '1h'"),
+        ("ratelimit", {"messages": 1.5}, "with.messages: must be a whole number, not 1.5"),
+        ("ratelimit", {"messages": 1, "per_s": float("nan")}, "with.per_s: must be a"),
+        ("mtahooks", {"url": "http://a.test/", "allow_http": "never"}, "with.allow_http: must be true or false"),
+        ("rewrite", {"masquerade": ["a.test"], "domains": "a.test"}, "with.domains: must be a list"),
+        ("archive", {"recipient": "a@b.test", "now": 1}, "with.now: cannot be set"),
         ("restrictions", {"client": "reject"}, "with.client: must be a list"),
         ("restrictions", {"classes": ["a"]}, "with.classes: must be a table"),
         ("sql", {"url": "x", "mailboxes": "some"}, "with.mailboxes: must be one of 'listed' or 'any'"),
@@ -64,23 +69,7 @@ def test_a_mistake_is_named_with_its_key(use: str, settings: dict[str, object], 
         load(use, **settings)
 
 
-@pytest.mark.parametrize(
-    ("use", "settings", "warning"),
-    [
-        ("ratelimit", {"messages": 1.5}, "with.messages: must be a whole number, not 1.5; it is taken as 1"),
-        ("ratelimit", {"messages": 0.5}, "it is taken as 1"),
-        ("ratelimit", {"messages": 1, "per_s": float("nan")}, "it is ignored"),
-        ("header_checks", {"remove": ["A"], "own_mail": "enabled"}, "it is taken as true"),
-        ("rewrite", {"masquerade": ["a.test"], "domains": "a.test"}, "it is taken as ['a.test']"),
-        ("archive", {"recipient": "a@b.test", "now": 1}, "it is ignored"),
-    ],
-)
-def test_a_wrong_value_that_once_loaded_gets_a_warning(use: str, settings: dict[str, object], warning: str) -> None:
-    (text,) = load(use, **settings).setting_warnings
-    assert text.endswith(warning)
-
-
-def test_loose_spellings_of_earlier_releases_keep_their_meaning() -> None:
+def test_values_are_taken_as_variables_and_templates_write_them() -> None:
     sink = load("header_checks", tables="static:DUNNO", mime_tables=False, own_mail="")
     assert (sink._tables.list_values(), bool(sink._mime_tables), sink.takes_own_mail) == (set(), False, False)
     assert bool(sink._tables)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from smtp_edge.base.tables.addresses import AddressMap
-from smtp_edge.features.builtin_sinks.aliases import Aliases
+from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.features.builtin_sinks.recipients import Recipients
 from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.features.builtin_sinks.transport import RETRY_S, Transport

@@ -19,12 +19,7 @@ from smtp_edge.cli.setup.docs import select_section
         ("certificates#revoke-a-nodes-certificate", "Revoke a node's certificate"),
         ("limits#Quotas: longer than a minute", "Quotas: longer than a minute"),
         ("install#no-such-section", "Install"),
-        ("certbot", "Certificates from certbot"),
-        ("docs/proxies.md", "Outgoing proxies"),
-        ("mail-flow#loops", "Loops"),
-        ("sizing#no-such-section", "Sizing a cluster"),
-        ("reference-findings", "On call"),
-        ("reference-findings#exits", "Exits"),
+        ("docs/install.md#outgoing-proxies", "Outgoing proxies"),
     ],
 )
 def test_section_is_found_by_its_anchor_or_its_heading(name: str, heading: str) -> None:
@@ -40,5 +35,5 @@ def test_section_has_its_subsections_and_ends_before_the_next_section() -> None:
     assert select_section(page, "two") == "## Two\n\nmore\n"
 
 
-def test_misspelt_name_of_a_former_page_gets_a_suggestion() -> None:
-    assert "did you mean 'kubernetes'?" in CliRunner().invoke(cli, ["docs", "kubernets"]).output
+def test_misspelt_name_of_a_page_gets_a_suggestion() -> None:
+    assert "did you mean 'canaries'?" in CliRunner().invoke(cli, ["docs", "canarys"]).output

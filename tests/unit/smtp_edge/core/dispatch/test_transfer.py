@@ -38,13 +38,12 @@ def transfer_of(wait: Wait, *, early: bool, original: Original | None = None, **
     return build_transfer(claim, NODE, Classifier(RouteTable([]), "relay.test"), AT, early=early)
 
 
-def test_the_age_arrives_to_the_millisecond_and_in_seconds_at_an_earlier_release() -> None:
+def test_the_age_arrives_to_the_millisecond() -> None:
     new = build_new()
     claim = Claim(replace(new.entry, trace=()), new.deliveries[0].but(transfer_token=f"{NODE}/Q1/0"), 1)
     classifier, age = Classifier(RouteTable([]), "relay.test"), timedelta(seconds=2.75)
     transfer = build_transfer(claim, NODE, classifier, AT + age, early=False)
-    assert build_parameters(transfer, "STATE")[2:] == ["XAGE=2"]
-    assert parse_transfer(dict(word.split("=") for word in build_parameters(transfer, "AGEMS"))).age_ms == 750
+    assert parse_transfer(dict(word.split("=") for word in build_parameters(transfer))).age_ms == 750
     assert parse_frame(build_frame(new.entry.envelope, transfer, b"x")[LENGTH_BYTES:])[1] == transfer
     lifetimes = RouteLifetimes(classifier.table, "b.test", 86400)
     configuration = SimpleNamespace(hostname="b.test", lifetime=timedelta(days=1), route_lifetimes=lifetimes)
@@ -55,9 +54,8 @@ def test_the_age_arrives_to_the_millisecond_and_in_seconds_at_an_earlier_release
 
 def test_the_record_arrives_by_mail_and_by_frame_and_its_refusal_is_dated_to_the_arrival() -> None:
     transfer = transfer_of(FULL_WAIT, early=True, original=ORIGINAL, policy=POLICY)
-    words = build_parameters(transfer, "STATE REFUSAL SUBMITTER RECORD")
+    words = build_parameters(transfer)
     assert parse_transfer(dict(word.split("=") for word in " ".join(words).split())) == transfer
-    assert build_parameters(transfer, "STATE REFUSAL SUBMITTER") == words[:-1]
     envelope = Envelope("sue@example.net", (ANN,))
     assert parse_frame(build_frame(envelope, transfer, b"x")[LENGTH_BYTES:]) == (envelope, transfer, b"x")
     later, record = AT + timedelta(hours=1), read_record(transfer)
@@ -77,9 +75,9 @@ def test_the_record_arrives_by_mail_and_by_frame_and_its_refusal_is_dated_to_the
 
 @pytest.mark.parametrize(
     ("record", "keeps_schedule"),
-    [(b"", False), (b'{"reason":"deferred"}', True), (b'{"reason":"deferred","may_wake":true}', False)],
+    [(b"", False), (b'{"may_wake":false}', True), (b'{"reason":"deferred","may_wake":true}', False)],
 )
-def test_mail_that_a_host_has_deferred_keeps_its_schedule_if_an_earlier_release_hands_it_over(
+def test_mail_that_is_handed_over_keeps_its_schedule_only_if_the_record_says_so(
     record: bytes, keeps_schedule: bool
 ) -> None:
     transfer = replace(transfer_of(NO_WAIT, early=True, next_attempt_at=AT + timedelta(hours=1)), record=record)

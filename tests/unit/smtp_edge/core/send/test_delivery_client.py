@@ -489,19 +489,15 @@ async def test_a_peer_is_known_by_its_certificate_and_told_token_trace_and_age()
     authority = Authority.create("test", at=datetime.now(UTC))
     us, them = build_identity(authority, "us"), build_identity(authority, "them")
     client = build_client(identity=us, connect_timeout_s=2, attempt_timeout_s=2)
-    script = Script(keywords=("XSMTPMESH", "PIPELINING"), final="250 2.0.0 Ok: queued as X; backlog default=7")
+    script = Script(keywords=("XSMTPMESH", "PIPELINING"), final="250 2.0.0 Ok; backlog default=7 room=2,0,0")
     what = replace(job(), transfer=Transfer(f"{us.node_id}/Q1/0", (us.node_id,), 3))
     async with smtp_server(script, implicit=them.server_context()) as server:
         there = target(server, tls="mesh", hop=Hop.parse(f"peer:{them.node_id}"))
         result = await send_and_wait(client, there, what)
-        assert (result.kind, result.credit) == (OutcomeKind.ACCEPTED, Credit(7))
+        assert (result.kind, result.credit) == (OutcomeKind.ACCEPTED, Credit(7, 2))
         (mail,) = server.seen.said("MAIL")
         assert mail.split(" ")[2:] == [f"XTOKEN={us.node_id}/Q1/0", f"XTRACE={us.node_id}", "XAGE=3"]
         deferred = replace(what, transfer=Transfer(f"{us.node_id}/Q1/0", (), 3, 2, 600, True))
-        await send_and_wait(client, there, deferred)
-        assert server.seen.said("MAIL")[-1].split(" ")[2:] == [f"XTOKEN={us.node_id}/Q1/0", "XAGE=3"]
-        client.forget(there.hop)
-        script.keywords = ("XSMTPMESH STATE", "PIPELINING")
         await send_and_wait(client, there, deferred)
         assert server.seen.said("MAIL")[-1].split(" ")[3:] == ["XAGE=3", "XATTEMPTS=2", "XDUE=600", "XDELAYED"]
         other = await send_and_wait(client, replace(there, hop=Hop.parse("peer:" + "0" * 32)), what)

@@ -1,4 +1,4 @@
-"""Machines vote on a takeover, and an owner and its keeper never both send, whichever release each runs."""
+"""Machines vote on a takeover, and an owner and its keeper never both send."""
 
 from __future__ import annotations
 
@@ -47,16 +47,6 @@ def test_in_any_partition_either_the_owner_or_the_keeper_sends() -> None:
         has_more_machines = len({name[0] for name in right}) > len({name[0] for name in left})
         assert takes_over(right[0], right, left) is has_more_machines
         assert sends(left[0], left, right) is not has_more_machines
-
-
-def test_beside_a_release_that_counts_workers_they_never_both_send() -> None:
-    for left, right in list_splits():
-        old_keeper_takes_over = len(right) > len(left)
-        new_keeper_takes_over = takes_over(right[0], right, left, counts_workers=True)
-        old_owner_sends = len(left) - 1 >= (len(left) + len(right) - 1) // 2
-        new_owner_sends = sends(left[0], left, right, counts_workers=True)
-        assert not (new_owner_sends and (old_keeper_takes_over or takes_over(right[0], right, left)))
-        assert not (new_keeper_takes_over and (old_owner_sends or sends(left[0], left, right)))
 
 
 def test_a_machine_does_not_vote_against_its_own_worker() -> None:

@@ -91,7 +91,7 @@ def test_the_lesser_trouble_of_another_node_is_no_improvement_while_the_worse_on
     assert tell(*periods) == [["mail-certificate CRITICAL"], [], ["mail-certificate WARNING"]]
 
 
-def test_hidden_trouble_is_not_told_again_when_a_node_of_0_10_0_has_called_it_resolved():
+def test_hidden_trouble_is_not_told_again_when_another_node_has_called_it_resolved():
     incidents = Incidents()
     for now_s in range(1000, 1300, 10):
         incidents.observe([CERTIFICATE] * (now_s < 1100), (), now_s)

@@ -151,11 +151,9 @@ def test_a_parsed_name_is_canonical_and_can_be_looked_up(typed: str) -> None:
         assert SenderNames([name]).find(identify("nobody", "no@body.test", "")) == ""
 
 
-def test_a_peer_learns_the_submitter_only_if_it_asks_for_it() -> None:
+def test_a_peer_learns_the_submitter() -> None:
     transfer = Transfer(TOKEN, submitter="2001:db8::1 anné lee=x")
-    for features, submitter in (("SUBMITTER", transfer.submitter), ("STATE", "")):
-        received = parse_transfer(dict(word.split("=", 1) for word in build_parameters(transfer, features)))
-        assert received == Transfer(TOKEN, submitter=submitter)
+    assert parse_transfer(dict(word.split("=", 1) for word in build_parameters(transfer))) == transfer
 
 
 def test_names_that_can_match_nothing_are_mistakes() -> None:

@@ -170,13 +170,6 @@ def test_a_reinstalled_machine_may_replace_a_member(tmp_path: Path) -> None:
     assert try_names(serving, "mx1", "desk", "mx2", "mx2") == ["mx2"]
 
 
-def test_an_older_inviter_gives_no_clients_because_it_hides_their_restrictions() -> None:
-    found = client._read_inheritance({"clients": ["192.0.2.0/24"], "shared": {"mx": {"helo": "mx1", "port": 26}}})
-    assert (found.clients, found.shared, found.left_out) == ([], {"mx": {"port": 26}}, ["mx.helo"])
-    assert "add 192.0.2.0/24 to allow_networks" in found.closed
-    assert found.peers == "none"
-
-
 # -- renewal -----------------------------------------------------------------------------------------------------------
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,7 @@ from smtp_edge.setup.enrollment.authority_service import NODE, WORKERS_MAX, Auth
 from smtp_edge.setup.enrollment.bounded_server import BoundedServer
 from smtp_edge.setup.enrollment.invitation import build_proof
 from smtp_edge.setup.enrollment.names import REPLACED_FILE, NodeNames
-from tests.support.parts.served_authority import AUTHORITY, NOW, PART, SECRET, Serving, invitation
+from tests.support.parts.served_authority import AUTHORITY, NOW, SECRET, Serving, invitation
 
 KEY = new_key()[1].decode()
 MEMBER = Identity(AUTHORITY.certificate_pem, *AUTHORITY.issue("mx2", at=NOW))
@@ -109,16 +108,6 @@ async def test_a_wish_that_cannot_be_granted_uses_up_nothing(tmp_path: Path, wis
     assert words in refused.answer["refused"]
     assert (refused.is_kept, serving.signed) == (False, [])
     assert "payload" in (await join(serving, name="x" * NAME_CHARACTERS_MAX)).answer
-
-
-@pytest.mark.parametrize("has_files", [True, False])
-@pytest.mark.parametrize("takes_files", [True, False])
-async def test_a_node_that_cannot_take_the_shared_files_is_refused(tmp_path: Path, has_files, takes_files) -> None:
-    serving = Serving(tmp_path, invitation())
-    files = {"cluster.toml": ""} if has_files else {}
-    serving.service._part = replace(PART, inheritance=replace(PART.inheritance, files=files))
-    answer = (await join(serving, takes_files=takes_files)).answer
-    assert ("refused" in answer) is (has_files and not takes_files)
 
 
 @pytest.mark.parametrize(("line", "words"), [(b"", "sent no request"), (b"[]", "sent no request"), (b"{", "Expecting")])

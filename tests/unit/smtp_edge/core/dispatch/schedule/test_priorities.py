@@ -6,7 +6,6 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from router.policy import RouteRule, RouteTable
@@ -158,11 +157,10 @@ async def test_an_export_file_carries_priorities_unless_it_is_older(
     await target.close()
 
 
-def test_only_peers_that_know_priorities_get_them_with_mail() -> None:
-    words = build_parameters(TRANSFER, "STATE PRIORITY")
+def test_a_peer_gets_the_priority_and_the_selected_routes_with_mail() -> None:
+    words = build_parameters(TRANSFER)
     assert words[-2:] == ["XPRIORITY=high", "XROUTE=urgent"]
     assert parse_transfer(dict(word.split("=") for word in words)) == TRANSFER
-    assert build_parameters(TRANSFER, "STATE") == words[:-2]
 
 
 @pytest.mark.parametrize("parameter", [{"XPRIORITY": "highest"}, {"XROUTE": "a,,b"}, {"XROUTE": "a" * 64}])
@@ -171,11 +169,9 @@ def test_a_malformed_priority_or_route_is_refused(parameter: dict[str, str]) -> 
         parse_transfer({"XTOKEN": TRANSFER.token, **parameter})
 
 
-def test_a_frame_carries_the_priority_and_one_of_an_earlier_release_has_none() -> None:
+def test_a_frame_carries_the_priority() -> None:
     frame = build_frame(message().envelope, TRANSFER, b"\r\n")[LENGTH_BYTES:]
     assert parse_frame(frame)[1] == TRANSFER
-    earlier = msgspec.msgpack.encode(msgspec.msgpack.decode(frame)[:12])
-    assert parse_frame(earlier)[1] == Transfer(TRANSFER.token, TRANSFER.trace)
 
 
 def test_only_the_exits_of_urgent_routes_keep_a_reserve_of_their_quotas() -> None:

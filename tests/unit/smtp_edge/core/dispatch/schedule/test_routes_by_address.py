@@ -91,11 +91,10 @@ async def test_mail_of_a_stranger_keeps_off_an_account_on_disk_and_at_a_peer(tmp
         assert [second.configuration.classifier.plan(claim) for claim in claims] == [None, None]
 
 
-def test_xstranger_is_sent_only_to_a_peer_that_supports_it() -> None:
+def test_a_peer_learns_that_the_client_was_a_stranger() -> None:
     transfer = Transfer(f"{PEER}/Q1/0", (PEER,), stranger=True)
-    words = (word.partition("=") for word in build_parameters(transfer, "STATE STRANGER"))
+    words = (word.partition("=") for word in build_parameters(transfer))
     assert parse_transfer({name: value or None for name, _, value in words}) == transfer
-    assert "XSTRANGER" not in build_parameters(transfer, "STATE")
     parsed = parse_frame(build_frame(message().envelope, transfer, b"x\r\n")[LENGTH_BYTES:])
     assert parsed is not None
     assert parsed[1] == transfer

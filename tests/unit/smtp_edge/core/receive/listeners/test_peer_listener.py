@@ -74,15 +74,15 @@ async def test_a_transfer_carries_the_state_of_the_delivery(tmp_path: Path, auth
     async with open_peer_listener(tmp_path, build_identity(authority, "self")) as door:
         client = await (await door.dial(peer.client_context())).hello()
         transfer = Transfer(f"{NODE}/Q1/0", (NODE,), 12, 3, 600, True)
-        words = " ".join(build_parameters(transfer, "STATE"))
+        words = " ".join(build_parameters(transfer))
         assert (await client.say(f"MAIL FROM:<a@b.c> {words}")).startswith("250")
         await client.say("RCPT TO:<x@anywhere.test>")
         await client.send(b"x\r\n")
         assert door.acceptor.messages[0].transfer == transfer
 
 
-def taken_apart(transfer: Transfer, features: str) -> dict[str, str | None]:
-    words = (word.partition("=") for word in build_parameters(transfer, features))
+def taken_apart(transfer: Transfer) -> dict[str, str | None]:
+    words = (word.partition("=") for word in build_parameters(transfer))
     return {name: value if equals else None for name, equals, value in words}
 
 
@@ -95,14 +95,9 @@ def taken_apart(transfer: Transfer, features: str) -> dict[str, str | None]:
     ],
 )
 def test_a_transfer_survives_the_wire(transfer: Transfer) -> None:
-    parameters = taken_apart(transfer, "state NEWER")
+    parameters = taken_apart(transfer)
     assert parse_transfer(parameters) == transfer
     assert parameters == {}
-
-
-def test_an_older_peer_gets_only_the_parameters_that_it_knows() -> None:
-    deferred = Transfer(f"{NODE}/Q1/0", (NODE,), 3, 7, 3600, True)
-    assert list(taken_apart(deferred, "")) == ["XTOKEN", "XTRACE", "XAGE"]
 
 
 @pytest.mark.parametrize(
@@ -128,14 +123,13 @@ def test_nonsense_of_a_peer_is_a_fault(parameters: dict[str, str | None]) -> Non
     ("text", "expected"),
     [
         ("Ok: queued as Q1; backlog default=3 room=0,250,1500", Credit(3, 0, 0.25, 1.5)),
-        ("Ok: queued as Q1; backlog default=3 mx:example.org=0", Credit(3)),
-        ("Ok: queued as Q1; backlog default=3 room=7", Credit(3)),
+        ("Ok: queued as Q1; backlog default=3 room=7", None),
         ("Ok: queued as Q1", None),
         ("Ok; backlog a=b =3", None),
         ("Ok; backlog a=99999999999999", None),
     ],
 )
-def test_credit_is_parsed_from_replies_of_this_and_earlier_releases(text: str, expected: Credit | None) -> None:
+def test_credit_is_parsed_from_a_reply(text: str, expected: Credit | None) -> None:
     assert parse_credit(text) == expected
 
 

@@ -27,7 +27,7 @@ from tests.unit.smtp_edge.core.send.jobs import BODY, PREFIX, job
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 from tests.waiting import until
 
-QUEUED = Reply(250, "Ok: queued as Q1; backlog default=3", "2.0.0")
+QUEUED = Reply(250, "Ok: queued as Q1; backlog default=3 room=2,0,0", "2.0.0")
 
 
 class Link:
@@ -99,7 +99,7 @@ async def test_a_message_arrives_as_in_a_transaction(link: Link) -> None:
     assert link.acceptor.messages == [expected]
     assert expected.data.inline == PREFIX + BODY + b"..dot\r\n"
     assert (result.kind, result.remote, result.takes_reports) == (usual.kind, usual.remote, True)
-    assert result.credit == Credit(3)
+    assert result.credit == Credit(3, 2)
 
 
 async def test_a_slow_message_holds_up_none_behind_it(link: Link) -> None:
@@ -172,7 +172,7 @@ async def test_a_silent_peer_gets_no_frame_until_it_has_accepted_a_message(link:
     assert len(link.acceptor.messages) > 1
 
 
-async def test_a_peer_of_an_older_release_is_not_asked_for_a_stream(link: Link, monkeypatch) -> None:
+async def test_a_peer_that_offers_no_stream_is_not_asked_for_one(link: Link, monkeypatch) -> None:
     monkeypatch.setattr(protocol, "build_offer", lambda _size: "")
     results = [await link.send() for _ in range(10)]
     assert {(result.kind, is_streamed(result)) for result in results} == {(OutcomeKind.ACCEPTED, False)}
