@@ -172,3 +172,18 @@ def test_a_hang_beside_a_dead_host_stops_mail_at_the_same_time(mesh):
     mesh.load("a", 2, since=3, until=7, even=True)
     mesh.run(60)
     assert read_outage(mesh).stopped_unix_s == read_outage(mesh, "spare").stopped_unix_s != []
+
+
+@pytest.mark.slow
+def test_mail_whose_replies_are_lost_is_sent_three_times_and_may_have_arrived(mesh):
+    mesh.host("main")
+    mesh.relay("a", exits=["main"])
+    mesh.way("a", "main", lost_replies=1)
+    mesh.send("a", ["ann@shop.example"], at=1)
+    mesh.run(50)
+    (waiting,) = ask_for(mesh, "GetQueue").deliveries
+    assert waiting.cause.count("main has not confirmed the message, which may have arrived") == 1
+    assert waiting.attempts == 2
+    mesh.way("a", "main")
+    mesh.run(20)
+    assert not ask_for(mesh, "GetQueue").deliveries
