@@ -94,3 +94,21 @@ def test_a_mistake_in_events_names_that_section(tmp_path: Path) -> None:
     list_warnings(tmp_path, '[events]\nurl = "http://app:3000/events"\nsecret_file = "secret"')
     problems = find_problems(load_configuration(tmp_path / "node.toml", files=False)[0])
     assert [problem.key for problem in problems if "allow_http" in problem.text] == ["events"]
+
+
+@pytest.mark.parametrize(
+    ("join", "file", "is_refused"),
+    [
+        ("", "cluster.toml", False),
+        ('"127.0.0.1:7946", "127.0.0.2:7946"', "cluster.toml", False),
+        ('"127.0.0.2:7946"', "cluster.toml", True),
+        ('"127.0.0.2:7946"', "node.toml", False),
+    ],
+)
+def test_only_the_first_node_runs_a_shared_list(tmp_path: Path, join: str, file: str, is_refused: bool) -> None:
+    (tmp_path / "node.toml").write_text(f'include = "cluster.toml"\nnode.name = "a"\ngossip.join = [{join}]\n')
+    (tmp_path / "cluster.toml").write_text('[[smart_host]]\nname = "up"\nhost = "h"\n[[route]]\nvia = ["up"]\n')
+    with (tmp_path / file).open("a") as text:
+        text.write('[[sink]]\nuse = "lists"\n[sink.with.lists."talk@a.test"]\nowners = ["ann@b.test"]\n')
+    problems = find_problems(load_configuration(tmp_path / "node.toml", files=False)[0])
+    assert any("must run on one node only" in str(problem) for problem in problems) is is_refused
