@@ -6,7 +6,7 @@ That file has two columns, like Postfix's canonical(5) and generic(5):
     root@web1.internal     noreply@example.org
     @web1.internal         @example.org             the same name in another domain
     @*.internal            noreply@example.org      any address in a subdomain
-    *                      noreply@example.org      any address, except in fields that say where answers go
+    *                      noreply@example.org      any address in own mail, except in fields that say where answers go
 
 The most specific line applies: first the whole address, then the domain, then the patterns in their order. The new
 address is not rewritten again.
@@ -80,21 +80,21 @@ class RewriteTable:
     def __len__(self) -> int:
         return self._count
 
-    def replace(self, address: str, *, for_answers: bool = False) -> str:
-        """Return the rewritten address, or the address itself if no rule applies. `for_answers` leaves out `*`."""
+    def replace(self, address: str, *, only_specific: bool = False) -> str:
+        """Return the rewritten address, or the address itself if no rule applies. `only_specific` leaves out `*`."""
         local, at, domain = address.rpartition("@")
         if not at:
             return address
-        entries = self._specific if for_answers else self._entries
+        entries = self._specific if only_specific else self._entries
         if matching := entries.find(address):
             new = min(matching, key=lambda entry: entry.rank).new
             return f"{local}{new}" if new.startswith("@") else new
         _, parent = min(self._parents.find(domain), default=(0, ""))  # as Postfix's masquerade_domains: the first one
         return f"{local}@{parent or domain}"
 
-    def replace_all(self, text: str, *, for_answers: bool = False) -> str:
+    def replace_all(self, text: str, *, only_specific: bool = False) -> str:
         """Rewrite every address in the text of a header field."""
-        return _ADDRESS.sub(lambda match: self.replace(match[0], for_answers=for_answers), text)
+        return _ADDRESS.sub(lambda match: self.replace(match[0], only_specific=only_specific), text)
 
 
 def _is_replacement(word: str) -> bool:
@@ -119,6 +119,8 @@ class Rewrite(Sink):
             and bounces still go by the old addresses. The header is always rewritten when the message arrives, so that
             it can be signed afterwards.
         reply_to: Keep the author in Reply-To, if the message has none and the line `*` replaces From.
+        strangers: Apply the line `*` also to the mail of clients that may not relay. Forwards through a provider that
+            takes only your own senders need that.
         masquerade: Domains whose subdomains are removed: `ann@web1.example.org` becomes `ann@example.org`. The first
             match applies; a leading `!` leaves that domain and its subdomains unchanged.
     """
@@ -137,6 +139,7 @@ class Rewrite(Sink):
         origin: str = "",
         outgoing: bool = False,
         reply_to: bool = False,
+        strangers: bool = False,
     ) -> None:
         if not (path or masquerade or tables):
             raise ValueError("tables, path or masquerade is required")
@@ -148,6 +151,7 @@ class Rewrite(Sink):
         self._classes = frozenset(addresses)
         self._recursive = recursive
         self._adds_reply_to = reply_to
+        self._spares_strangers = not strangers
         self.events = ("data", "depart") if outgoing else ("data",)
         self._field_names = {name for kind in addresses for name in _FIELDS.get(kind, ())}
         if self._map is not None:
@@ -155,11 +159,12 @@ class Rewrite(Sink):
 
     async def data(self, message: Message) -> None:
         """Rewrite the addresses in the header, and in the envelope unless that is done last. Raises LookupFailed."""
+        is_spared = message.stranger and self._spares_strangers
         if "depart" not in self.events:
-            message.envelope = await self.depart(message.envelope)
+            message.envelope = await self._rewrite_envelope(message.envelope, is_spared=is_spared)
         table = await self._read_table()
-        fields = tuple([await self._rewrite(field, table) for field in message.fields])
-        if self._adds_reply_to and not any(message.headers.all("reply-to")):
+        fields = tuple([await self._rewrite(field, table, is_spared=is_spared) for field in message.fields])
+        if self._adds_reply_to and not is_spared and not any(message.headers.all("reply-to")):
             others = tuple(field for field in fields if field.key != "reply-to")  # it may be there, but empty
             fields = others + await self._build_reply_to(message.fields, table)
         if fields != message.fields:
@@ -182,11 +187,15 @@ class Rewrite(Sink):
 
     async def depart(self, envelope: Envelope) -> Envelope:
         """Return an envelope with its addresses rewritten. Raises LookupFailed."""
+        return await self._rewrite_envelope(envelope, is_spared=envelope.stranger and self._spares_strangers)
+
+    async def _rewrite_envelope(self, envelope: Envelope, *, is_spared: bool) -> Envelope:
+        """Rewrite an envelope. With `is_spared`, the line `*` does not apply to its sender."""
         table = await self._read_table()
         sender = envelope.sender
         recipients = list(envelope.recipients)
         if sender and "envelope_sender" in self._classes:
-            sender = table.replace(await self._look_up(sender))
+            sender = table.replace(await self._look_up(sender), only_specific=is_spared)
         if "envelope_recipient" in self._classes:
             for number, old in enumerate(envelope.recipients):
                 new = table.replace(await self._look_up(old.address))
@@ -215,14 +224,14 @@ class Rewrite(Sink):
         targets = await self._map.expand(address, first_only=True) if self._recursive else await self._map.map(address)
         return targets[0] if targets else address
 
-    async def _rewrite(self, field: Field, table: RewriteTable) -> Field:
+    async def _rewrite(self, field: Field, table: RewriteTable, *, is_spared: bool = False) -> Field:
         """Rewrite the addresses in a header field if it is of a configured class, keeping its line folding."""
         if field.key not in self._field_names:
             return field
         name, _, value = field.raw.decode("utf-8", "surrogateescape").partition(":")
         if self._map is not None:
             value = await self._look_up_all(value)
-        text = table.replace_all(value, for_answers=field.key in ANSWER_FIELDS)
+        text = table.replace_all(value, only_specific=is_spared or field.key in ANSWER_FIELDS)
         return Field(f"{name}:{text}".encode("utf-8", "surrogateescape"))
 
     async def _look_up_all(self, value: str) -> str:

@@ -19,8 +19,9 @@ from smtp_edge.features.builtin_sinks.dkim import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Expansion, LookupFailed, Mail, Message, Sink
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
+from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from tests.unit.smtp_edge.control.queue_orders import order
 from tests.unit.smtp_edge.core.dispatch.expand.aliased_mail import (
     GONE,
@@ -274,6 +275,22 @@ async def test_an_outgoing_table_applies_after_aliases_and_bounces_go_to_the_for
             await bench.acceptor.accept(message(recipient, sender=ROOT))
             await idle(bench)
     assert sent(bench) == [(NOREPLY, OPS), (NOREPLY, GONE), ("", OPS)]
+
+
+@pytest.mark.parametrize("outgoing", [False, True])
+@pytest.mark.parametrize(("stranger", "strangers"), [(False, False), (True, False), (True, True)])
+async def test_the_line_for_all_senders_spares_strangers(tmp_path: Path, stranger, strangers, outgoing) -> None:
+    (tmp_path / "table").write_text(f"* {NOREPLY}\n")
+    sink = Rewrite(str(tmp_path / "table"), outgoing=outgoing, reply_to=True, strangers=strangers)
+    content = b"From: cy@far.test\r\n\r\ntext\r\n"
+    async with bench_of(tmp_path, sink, alias()) as bench:
+        hooks = SessionHooks(SinkChain([Binding("rewrite", sink)]))
+        received = replace(message(ROOT, sender="cy@far.test", body=content), stranger=stranger)
+        await bench.acceptor.accept(await hooks.data(received, bench.acceptor.spool))
+        await idle(bench)
+    is_spared = stranger and not strangers
+    assert sent(bench) == [("cy@far.test" if is_spared else NOREPLY, OPS)]
+    assert last_header(bench).startswith(b"From: cy@far.test\r\n\r\n" if is_spared else f"From: {NOREPLY}".encode())
 
 
 @pytest.mark.parametrize(("hop", "address"), [("host:a", NOREPLY), ("peer:" + "b" * 32, "www@relay.test")])
