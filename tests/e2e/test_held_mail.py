@@ -81,7 +81,7 @@ def test_a_false_positive_is_noticed_read_and_released_at_another_node(cluster, 
     file = tmp_path / "invoice.eml"
     assert smtpmesh(other, "queue", "cat", queue_id, "--output", file).returncode == 0
     assert "File exists" in smtpmesh(other, "queue", "cat", queue_id, "--output", file).stderr
-    assert re.sub(rb"\AReceived: .*\n(\t.*\n)+", b"", file.read_bytes()) == content
+    assert re.sub(rb"\AX-smtpmesh-Stranger: yes\r\nReceived: .*\n(\t.*\n)+", b"", file.read_bytes()) == content
     assert file.stat().st_mode & 0o777 == 0o600
     assert smtpmesh(other, "queue", "cat", queue_id, "--header").stdout.rstrip().endswith("invoice <b>7</b>")
     assert f"{MARKUP}\\x1b[2J" in smtpmesh(other, "queue", "cat", queue_id, "--text").stdout

@@ -70,7 +70,7 @@ def call(config: Configuration, entrance: str, caller: str, changes: bool) -> bo
         return False
     if entrance == "admin":
         return not changes or caller in config["operators"] or f"id of {caller}" in config["operators"]
-    if caller in ("sue", "tom") and entrance not in ("gossip", "CountMail"):  # programs have only the admin service
+    if caller in ("sue", "tom") and entrance not in ("gossip", "Check"):  # programs have only the admin service
         return False
     if entrance == "gossip" and changes:
         return config["peers"] == "change" and caller in config["nodes"]
