@@ -126,7 +126,6 @@ async def configure(kind: str, servers: StandIns, folder: Path, stack: contextli
             database = await asyncio.to_thread(stack.enter_context, postgresql())
             secret.write_text(database.password)
             url = f"postgresql+asyncpg://mesh@{await at(servers.cable(database.port, is_exit=True))}/postgres"
-            url += "?sslmode=prefer"
             return sink("sql", f'url = "{url}", password_file = "{secret}", mailboxes = "any"') + route('sink = "sql"')
         case "milter":
             return sink("milter", f'address = "inet:{await at(servers.milter)}"')
