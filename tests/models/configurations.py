@@ -154,7 +154,7 @@ def build_toml(config: Configuration, folder: Path, ports: Mapping[str, int], id
         _format("[admin]", listen="0.0.0.0:0", peers=config["peers"], operators=operators),
         "[limits]\nauth_failures_per_client = 0\nauth_failures_per_user = 0",
         _format("[[auth]]", name="staff", use="file", path="staff"),
-        _format("[[listener]]", name="own", listen=f"127.0.0.1:{ports['own']}", **own),
+        _format("[[listener]]", name="own", listen=f"127.0.0.1:{ports['own']}", when_drained="reply", **own),
         f"limits.auth_failures_per_client = {config['failures_max']}",
         *(_build_listener(config, door, ports[door]) for door in DOORS),
         _format("[[access]]", action="permit", listener=["own"]),
@@ -183,7 +183,7 @@ def _build_listener(config: Configuration, door: str, port: int) -> str:
     keys["senders"] = users and keys["senders"] and "senders"
     keys["tls"] = "implicit" if door == "http" else "starttls"
     keys["listen"] = f"{config['address']}:{port}"
-    return _format("[[listener]]", name=door, protocol=door, certificate="tls.pem", **keys)
+    return _format("[[listener]]", name=door, protocol=door, certificate="tls.pem", when_drained="reply", **keys)
 
 
 def _build_exits(config: Configuration, ports: Mapping[str, int]) -> Iterable[str]:
