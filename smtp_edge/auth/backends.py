@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.async_methods import check_async
 from smtp_edge.base.runtime.late_import import import_named
 from smtp_edge.config.sections.listeners import AuthSettings, ListenerSettings
+from smtp_edge.config.values.arguments import keep_written, parse_arguments
 
 log = structlog.get_logger()
 
@@ -30,14 +30,14 @@ BUILT_IN: Mapping[str, type[Authenticator]] = {"file": UsersFile, "dovecot": Dov
 def load_authenticator(section: AuthSettings) -> Authenticator:
     """Build the authenticator of an [[auth]] section. Raises AuthError."""
     factory = _load_class(section.use)
-    arguments: dict[str, Any] = dict(section.with_)
-    if section.path is not None:
-        arguments["path"] = section.path
+    path = {"path": section.path} if section.path is not None else {}
+    given: dict[str, Any] = {**section.with_, **{key: str(value) for key, value in path.items()}}
+    parsed, problems = parse_arguments(factory, given)
+    if problems:
+        raise AuthError("; ".join(str(item) if item.key == "path" else f"with.{item}" for item in problems))
+    arguments = keep_written(factory, given, parsed) | path
     try:
         return factory(**arguments)
-    except TypeError as error:
-        accepted = ", ".join(inspect.signature(factory).parameters) or "nothing"
-        raise AuthError(f"the settings do not fit: {error}; it takes: {accepted}") from None
     except AuthError:
         raise
     except (Exception, SystemExit) as error:  # a user's class may raise anything

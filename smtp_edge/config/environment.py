@@ -5,8 +5,7 @@
     $${NAME}            the text ${NAME} itself
 
 Values are expanded after the TOML is parsed, so a variable cannot add keys. The words of a `command` stay as they are,
-because a shell may expand them. An unset variable is an error if it is the whole value, or part of the node's names
-and addresses. In other text, such as a template for a sink, it stays with a warning, as it did in early 0.1.0 builds.
+because a shell may expand them. An unset variable without a default is an error.
 """
 
 from __future__ import annotations
@@ -20,30 +19,20 @@ from smtp_edge.config.text_files import TextFileError, read_text
 from smtp_edge.config.values.problem import Problem
 
 _VARIABLE = re.compile(r"\$(?P<escape>\$?)\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>[^}]*))?\}")
-_STRICT_SECTIONS = ("node.", "gossip.", "mesh.", "admin.", "metrics.")
 
 
-def expand_environment(
-    raw: dict[str, Any], environment: Mapping[str, str], warn: Callable[[str], None] = lambda _: None
-) -> list[Problem]:
-    """Expand the variables in a parsed configuration in place. Return a problem for each value that cannot be.
-
-    `warn` is called for each unset variable that stays in its text.
-    """
+def expand_environment(raw: dict[str, Any], environment: Mapping[str, str]) -> list[Problem]:
+    """Expand the variables in a parsed configuration in place. Return a problem for each value that cannot be."""
     problems: list[Problem] = []
 
     def expand_text(text: str, key: str) -> str:
         def look_up(match: re.Match[str]) -> str:
             escaped, name, default = match.groups()
             value = match[0][1:] if escaped else read_variable(environment, name) or default
-            if value is not None:
-                return value
-            unset = f"${{{name}}} is not set in the environment"
-            escape = f"write $${{{name}}}"
-            if match[0] == text or key.startswith(_STRICT_SECTIONS):
-                raise ValueError(f"{unset}; to keep this text as it is, {escape}")
-            warn(f"{key}: {unset} and is used literally; if that is intended, {escape}")
-            return match[0]
+            if value is None:
+                unset = f"${{{name}}} is not set in the environment"
+                raise ValueError(f"{unset}; to keep this text as it is, write $${{{name}}}")
+            return value
 
         try:
             return _VARIABLE.sub(look_up, text)

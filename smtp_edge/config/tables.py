@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from router.patterns import ADDRESSES, NULL_SENDER, POSTMASTER
-from smtp_edge.config.text_files import TextFileError, decode_commented_text, drop_invisible
+from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, decode_text, drop_invisible
 from smtp_edge.config.values.section import show_value
 
 T = TypeVar("T")
@@ -82,7 +82,7 @@ def load_table(path: Path, parse: Callable[[str], T], doubt: Skip = skip_nothing
     if len(raw) > FILE_BYTES_MAX:
         raise TableError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB")
     try:
-        return parse(clean_table(decode_commented_text(raw), doubt, is_exact=is_exact))
+        return parse(clean_table(decode_text(raw, COMMENT_LINE), doubt, is_exact=is_exact))
     except TextFileError as error:
         raise TableError(f"{path} {error}") from None
     except TableError as error:

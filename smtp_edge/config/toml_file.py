@@ -11,12 +11,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.text_files import TextFileError, explain_unreadable, find_typographic, read_text
+from smtp_edge.config.text_files import TextFileError, decode_text, explain_unreadable, find_typographic
 from smtp_edge.config.toml_statements import Lines
 from smtp_edge.config.values.problem import Problem
 
 NESTING_MAX = 100
 """Most levels of lists and tables. Code that walks a configuration can then be recursive."""
+_STRING_OR_COMMENT = re.compile(
+    r"""  "{3} (?: [^\\] | \\. )*? "{3,5}
+        | '{3} .*? '{3,5}
+        | " (?: [^"\\\n] | \\. )*+ "
+        | ' [^'\n]*+ '
+        | (?P<comment> \# [^\n]* )""",
+    re.VERBOSE | re.DOTALL,
+)
 _PLACE = re.compile(r"at line (\d+)")
 
 
@@ -32,7 +40,7 @@ class ConfigurationError(Exception):
 def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
     """Parse a TOML file. Raises ConfigurationError, whose text ends with `remedy` if the file does not exist."""
     try:
-        text = read_text(path)
+        text = decode_toml(path.read_bytes())
     except FileNotFoundError:
         raise ConfigurationError(path, [Problem("", f"there is no such file{remedy}")]) from None
     except OSError as error:
@@ -47,12 +55,17 @@ def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
         ) from None
 
 
+def decode_toml(raw: bytes) -> str:
+    """Return the text of a TOML file, whose comments may be in a code page. Raises TextFileError."""
+    return decode_text(raw, _STRING_OR_COMMENT)
+
+
 def add_lines(config: Path, problems: Sequence[Problem]) -> list[Problem]:
     """Return the problems with the numbers of their lines."""
     lines: dict[Path, Lines] = {}
     for path in {problem.file or config for problem in problems}:
         with suppress(OSError, ValueError, TextFileError):
-            text = read_text(path)
+            text = decode_toml(path.read_bytes())
             parse_toml(text)  # it may have been edited since
             lines[path] = Lines(text)
     return [

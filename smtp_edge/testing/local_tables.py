@@ -10,7 +10,7 @@ from typing import Any
 
 from smtp_edge.base.tables.match_list import COMMENT
 from smtp_edge.config.named_files import list_named_files
-from smtp_edge.config.text_files import TextFileError, drop_invisible, read_text
+from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, drop_invisible, read_text
 from smtp_edge.config.values.table_names import TYPES
 from smtp_edge.testing.allowed import TABLE_TYPES
 
@@ -46,6 +46,6 @@ def _list_texts(value: object, seen: set[str]) -> Iterator[str]:
 def _read_items(path: str) -> str | None:
     """Return the text of a file without its comments, or None if the path names no readable text."""
     try:
-        return COMMENT.sub("", read_text(Path(path))) if os.path.isfile(path) else None
+        return COMMENT.sub("", read_text(Path(path), COMMENT_LINE)) if os.path.isfile(path) else None
     except (OSError, TextFileError):
         return None

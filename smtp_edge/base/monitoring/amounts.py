@@ -1,8 +1,18 @@
-"""Formats durations, counts and lists for operators."""
+"""Formats durations, sizes, counts and lists for operators, and parses the durations that they write."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+
+_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)?")
+_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
+
+
+def parse_duration(text: str) -> float | None:
+    """Return the seconds of `500ms`, `90s`, `30m`, `2h`, `1d` or a plain number, or None for any other text."""
+    match = _DURATION.fullmatch(text.strip())
+    return float(match[1]) * _UNITS_S[match[2] or "s"] if match else None
 
 
 def duration(seconds: float) -> str:
@@ -28,6 +38,14 @@ def latency(latency_s: float | None) -> str:
     if latency_s is None:
         return "-"
     return f"{latency_s * 1000:.0f} ms" if latency_s < 10 else f"{latency_s:.1f} s"
+
+
+def size(size_bytes: int) -> str:
+    """Format a size in a suitable unit: `12 bytes`, `40 KiB`, `1.5 MiB`, `2.0 GiB`."""
+    for unit, name in ((2**30, "GiB"), (2**20, "MiB")):
+        if size_bytes >= unit:
+            return f"{size_bytes / unit:.1f} {name}"
+    return f"{size_bytes / 1024:.0f} KiB" if size_bytes >= 1024 else count_of(size_bytes, "byte")
 
 
 def percent(share: float) -> str:

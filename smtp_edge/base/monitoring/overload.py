@@ -19,6 +19,8 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from smtp_edge.base.monitoring.amounts import size
+
 FULL_PERMILLE = 1000
 CLEAR_PERMILLE = 200
 """An overloaded node accepts mail again only when its spare capacity (headroom) has risen to this many permille."""
@@ -152,12 +154,12 @@ def select_tightest(limits: OverloadLimits, readings: Readings) -> Headroom:
     disk = _compute_disk_headroom(limits, readings)
     queue = _compute_fill_headroom(readings.entries, limits.entries_max)
     resources = [
-        Headroom(disk, f"{_format_size(readings.free_bytes)} free on the disk of node.data_dir"),
+        Headroom(disk, f"{size(readings.free_bytes)} free on the disk of node.data_dir"),
         Headroom(queue, f"{readings.entries} undelivered messages"),
     ]
     if limits.memory_bytes_max:
         memory = _compute_fill_headroom(readings.memory_bytes, limits.memory_bytes_max)
-        resources.append(Headroom(memory, f"{_format_size(readings.memory_bytes)} of memory in use"))
+        resources.append(Headroom(memory, f"{size(readings.memory_bytes)} of memory in use"))
     return min(resources, key=lambda resource: resource.permille)
 
 
@@ -177,7 +179,3 @@ def _compute_fill_headroom(used: int, most: int) -> int:
 def _to_permille(share: float) -> int:
     """Convert a share to permille. It is rounded up, so that only an exhausted resource gives 0."""
     return FULL_PERMILLE if share >= 1 else max(0, math.ceil(share * FULL_PERMILLE))
-
-
-def _format_size(size_bytes: int) -> str:
-    return f"{size_bytes / 2**30:.1f} GiB" if size_bytes >= 2**30 else f"{size_bytes / 2**20:.0f} MiB"

@@ -14,6 +14,7 @@ from smtp_edge.base.tables.cf_file import CfFile, MissingChoice
 from smtp_edge.base.tables.database import import_library
 from smtp_edge.base.tables.sql import SqlDatabase, parse_host
 from smtp_edge.base.tables.table import LookupFailed
+from smtp_edge.config.text_files import decode_unchecked
 from smtp_edge.config.values.endpoints import is_loopback
 
 OPTION_FILES = ("/etc/my.cnf", "/etc/mysql/my.cnf")
@@ -140,5 +141,5 @@ def _read_options(settings: CfFile) -> dict[str, str]:
 
 def _read_lines(paths: list[str]) -> Iterator[str]:
     for path in paths:
-        for line in Path(path).read_text("utf-8", "replace").split("\n"):
+        for line in decode_unchecked(Path(path).read_bytes()).split("\n"):
             yield line.strip()

@@ -16,7 +16,7 @@ import click
 from router.addresses import canonical_address
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, fail
 from smtp_edge.cli.shared.tables import count_of
-from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, read_text
 from smtp_edge.tools.archive_files import ArchivedEnvelope, split_envelope
 from smtp_edge.tools.resend_journal import Journal, State, find_journal, open_journal
 from smtp_edge.tools.resend_list import LineError, ListedMail, parse_line
@@ -66,7 +66,7 @@ def send_list(path: Path, submit: Submit) -> None:
 def _read_messages(path: Path) -> list[_Message]:
     """Return the messages of a list, each once. If any line is wrong, name those lines and exit."""
     try:
-        lines = read_text(path).split("\n")
+        lines = read_text(path, COMMENT_LINE).split("\n")
     except OSError as error:
         fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
     except TextFileError as error:

@@ -21,8 +21,8 @@ import click
 from smtp_edge.admin.client.answers import Entry
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, SYSTEM_CONFIG, fail, read_option
 from smtp_edge.config.environment import expand_environment
-from smtp_edge.config.text_files import TextFileError, explain_unreadable, read_text
-from smtp_edge.config.toml_file import parse_toml
+from smtp_edge.config.text_files import TextFileError, explain_unreadable
+from smtp_edge.config.toml_file import decode_toml, parse_toml
 from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, ClusterFiles, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
 
@@ -91,7 +91,7 @@ def read_location(config: Path) -> NodeLocation:
     Raises OSError if the file cannot be read.
     """
     try:
-        sections = _read_sections(read_text(config))
+        sections = _read_sections(decode_toml(config.read_bytes()))
     except TextFileError:
         sections = {}
     expand_environment(sections, os.environ)

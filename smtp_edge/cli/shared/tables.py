@@ -11,6 +11,7 @@ from smtp_edge.base.monitoring.amounts import count_of as count_of
 from smtp_edge.base.monitoring.amounts import duration as duration
 from smtp_edge.base.monitoring.amounts import latency as latency
 from smtp_edge.base.monitoring.amounts import percent as percent
+from smtp_edge.base.monitoring.amounts import size as size
 
 WIDTH = 120
 """The most columns that a line of output takes."""
@@ -75,13 +76,6 @@ def pairs(rows: Sequence[tuple[str, str]], width: int = PAIR_WIDTH) -> str:
     """Format names and values in two columns, of which the first is `width` wide. Long values are wrapped."""
     width = max([width, *(len(label) + 1 for label, _ in rows)])
     return "\n".join(_fill(name.ljust(width), printable(value), " " * width) for name, value in rows)
-
-
-def size(size_bytes: int) -> str:
-    for unit, name in ((2**30, "GiB"), (2**20, "MiB")):
-        if size_bytes >= unit:
-            return f"{size_bytes / unit:.1f} {name}"
-    return f"{size_bytes / 1024:.0f} KiB" if size_bytes >= 1024 else count_of(size_bytes, "byte")
 
 
 def shorten(addresses: Sequence[str], count: int = 0) -> str:

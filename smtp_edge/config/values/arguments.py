@@ -14,7 +14,7 @@ from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from smtp_edge.config.values.problem import Problem, suggest
-from smtp_edge.config.values.section import Parser, convert_plain, must_be
+from smtp_edge.config.values.section import Parser, convert_like, convert_plain, must_be
 
 _LISTS = (list, tuple, set, frozenset, abc.Sequence, abc.Collection, abc.Iterable, abc.Set)
 _TABLES = (dict, abc.Mapping)
@@ -34,6 +34,14 @@ def parse_arguments(kind: type, given: abc.Mapping[str, Any]) -> tuple[dict[str,
             parser.problems.append(Problem(name, f"unknown key; {suggest(name, named, 'keys')}"))
     missing = (name for name, item in named.items() if item.default is item.empty and name not in given)
     return arguments, [*parser.problems, *(Problem(name, "is required") for name in missing)]
+
+
+def keep_written(factory: type, given: dict[str, Any], parsed: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings as written, except for text where the default or the annotation is a number or a bool."""
+    defaults = {name: parameter.default for name, parameter in inspect.signature(factory).parameters.items()}
+    texts = (name for name, value in given.items() if isinstance(value, str) and value)
+    numbers = {name: parsed[name] for name in texts if isinstance(parsed[name], int | float)}
+    return {name: convert_like(defaults.get(name), value) for name, value in (given | numbers).items()}
 
 
 def _evaluate(kind: Any, parameter: inspect.Parameter) -> Any:

@@ -23,7 +23,7 @@ from smtp_edge.base.monitoring.problems import Problems, tidy_line
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.sections.feedback import WebhookSettings
-from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, read_text
 from smtp_edge.core.hooks import WebhookRefusal
 from smtp_edge.features.feedback.formats import FormatError, Json, find_confirmation, parse_json, read_reports
 from smtp_edge.features.feedback.report import FeedbackReport
@@ -74,7 +74,7 @@ def load_credentials(settings: WebhookSettings) -> Credentials:
 def _read_lines(path: Path) -> list[str]:
     """Return the lines of a file that are neither empty nor comments. Raises WebhookFileError."""
     try:
-        stripped = map(str.strip, read_text(path).splitlines())
+        stripped = map(str.strip, read_text(path, COMMENT_LINE).splitlines())
     except OSError as error:
         raise WebhookFileError(f"{path}: {error.strerror}") from None
     except TextFileError as error:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.config.settings import SmartHostSettings
-from smtp_edge.config.text_files import TextFileError, read_text
+from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, read_text
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.features.provider_apis.provider import Credentials
 
@@ -65,7 +65,7 @@ class AwsKeys:
 
 def read_keys(path: Path) -> Credentials:
     """Read a credentials file of AWS with one profile, or a file of variables. Raises OSError or TextFileError."""
-    lines = read_text(path).split("\n")
+    lines = read_text(path, COMMENT_LINE).split("\n")
     pairs = [(match[1].upper(), match[2].strip().strip("\"'")) for match in map(_ASSIGNMENT.match, lines) if match]
     if len(dict(pairs)) < len(pairs):
         raise TextFileError("has the keys of several profiles; it must have only one")

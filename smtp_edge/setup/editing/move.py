@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from gossip.durable_file import replace_file
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.text_files import decode_text
+from smtp_edge.config.toml_file import decode_toml
 from smtp_edge.config.values.endpoints import LOOPBACK, Endpoint
 from smtp_edge.core.receive.listeners.listen_address import ListenerError, demand_free, is_missing
 from smtp_edge.setup.editing.accounts import Account
@@ -131,7 +131,7 @@ def _add_files(old: OldNode, plan: NodePlan, networks: Sequence[str]) -> NodePla
     check_reach(plan.address, networks)
     sources = old.settings.sources
     files = {name: old.read(path) for name, path in old.files.items()}
-    files[MOVED_FILE] = _edit_places(decode_text(old.read(sources.path)), old.settings, plan).encode()
+    files[MOVED_FILE] = _edit_places(decode_toml(old.read(sources.path)), old.settings, plan).encode()
     has_new_address = Endpoint.parse(old.settings.gossip.listen).host == LOOPBACK != plan.address
     if has_new_address or networks:
         name = MOVED_FILE
@@ -139,7 +139,7 @@ def _add_files(old: OldNode, plan: NodePlan, networks: Sequence[str]) -> NodePla
             name = os.path.relpath(sources.shared_path, old.folder)
         if name not in files:
             raise ProvisionError(f"include: put {sources.shared_path} into the node's folder; {UNCHANGED}")
-        files[name] = _edit_listeners(decode_text(files[name]), networks, keep_loopback=has_new_address).encode()
+        files[name] = _edit_listeners(decode_toml(files[name]), networks, keep_loopback=has_new_address).encode()
     return replace(plan, files={**plan.files, **files})
 
 

@@ -6,12 +6,12 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.text_files import explain_unreadable, read_text
-from smtp_edge.config.toml_file import parse_toml
+from smtp_edge.config.text_files import explain_unreadable
+from smtp_edge.config.toml_file import decode_toml, parse_toml
 from smtp_edge.setup.editing.editor import EditError, Editor
 from smtp_edge.setup.new_node.certificates import issue_for_workers
 from smtp_edge.setup.new_node.node_plan import ProvisionError
-from smtp_edge.setup.operator_files import encode_like, write_file
+from smtp_edge.setup.operator_files import edit_text
 
 
 def set_workers(config: Path, parent: Path | None, count: int, *, at: datetime) -> list[Path]:
@@ -21,26 +21,27 @@ def set_workers(config: Path, parent: Path | None, count: int, *, at: datetime) 
     ProvisionError.
     """
     text, node = _read_node_section(config)
-    editor = Editor(text)
-    try:
+
+    def set_count(original: str) -> str:
+        editor = Editor(original)
         editor.set(("node", "workers"), count)
-        changed = editor.format()
+        return editor.format()
+
+    try:
+        set_count(text)
     except EditError:
         fix = f"write `workers = {count}` under [node] yourself, then run this again"
         raise ProvisionError(f"{config}: {fix}") from None
     made = issue_for_workers(config, parent, str(node.get("name", "node")), count, at=at)
     if node.get("workers") != count:
-        try:
-            write_file(config.resolve(), encode_like(config.read_bytes(), changed), like=config, config=config)
-        except OSError as error:
-            raise ProvisionError(f"{config}: {error.strerror}") from error
+        edit_text(config, set_count, config=config)
     return made
 
 
 def _read_node_section(config: Path) -> tuple[str, dict[str, Any]]:
     """Return the text of a node's file, and the keys of its section [node]. Raises ProvisionError."""
     try:
-        text = read_text(config)
+        text = decode_toml(config.read_bytes())
         node = parse_toml(text).get("node")
     except PermissionError as error:
         raise ProvisionError(f"{config}: {explain_unreadable(error)}") from error

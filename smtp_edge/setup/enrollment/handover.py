@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from smtp_edge.config.shared_file import SHARED_FILE, VERSION_FILE, Sources
-from smtp_edge.config.text_files import decode_text
+from smtp_edge.config.toml_file import decode_toml
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 
 BYTES_MAX = 16 * 1024 * 1024
@@ -74,7 +74,7 @@ def unpack_files(files: Mapping[str, str], folder: Path) -> dict[str, bytes]:
             raise ProvisionError(f"the file {name!r} would be outside {folder}; nothing was written")
     try:
         contents = {name: base64.b64decode(content, validate=True) for name, content in files.items()}
-        tomllib.loads(decode_text(contents[SHARED_FILE]))
+        tomllib.loads(decode_toml(contents[SHARED_FILE]))
     except (ValueError, KeyError) as error:
         raise ProvisionError(f"no usable {SHARED_FILE} has arrived ({error}); nothing was written") from error
     return contents

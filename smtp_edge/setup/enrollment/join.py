@@ -10,8 +10,7 @@ from datetime import datetime
 from gossip.pki.identity import Identity, new_key
 from smtp_edge.config.environment import list_required_variables
 from smtp_edge.config.shared_file import SHARED_FILE, Sources, read_sources
-from smtp_edge.config.text_files import decode_text
-from smtp_edge.config.toml_file import ConfigurationError
+from smtp_edge.config.toml_file import ConfigurationError, decode_toml
 from smtp_edge.config.values.endpoints import is_loopback
 from smtp_edge.setup.enrollment import client
 from smtp_edge.setup.enrollment.handover import unpack_files
@@ -84,7 +83,7 @@ def inherit(plan: NodePlan, inheritance: Inheritance) -> NodePlan:
     if inheritance.files:
         files = unpack_files(inheritance.files, plan.folder)
         notes = [f"{plan.folder / name} exists, and was kept." for name in files if (plan.folder / name).exists()]
-        if names := list_required_variables(decode_text(files[SHARED_FILE])):
+        if names := list_required_variables(decode_toml(files[SHARED_FILE])):
             notes.append(f"{SHARED_FILE} needs these environment variables: {', '.join(names)}.")
         return replace(plan, files=files, notes=tuple(notes))
     return replace(

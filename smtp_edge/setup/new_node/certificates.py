@@ -13,8 +13,7 @@ from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, IdentityError, TrustBundle, certificate_der, node_id_of, write_new
 from gossip.pki.revocation import Revocation, RevocationError
 from gossip.pki.revocation_files import SUFFIX, build_text
-from smtp_edge.config.text_files import read_text
-from smtp_edge.config.toml_file import parse_toml
+from smtp_edge.config.toml_file import decode_toml, parse_toml
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import Worker
 from smtp_edge.setup.new_node.file_owner import for_owner_of
@@ -211,7 +210,7 @@ def _cluster_file(folder: Path, key: str, usual: str) -> Path:
     this machine's own node, or to nothing, and the file of that name in `folder` is returned instead.
     """
     try:
-        cluster = parse_toml(read_text(folder / "node.toml")).get("cluster", {})
+        cluster = parse_toml(decode_toml((folder / "node.toml").read_bytes())).get("cluster", {})
     except (OSError, ValueError):
         return folder / usual
     path = folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)

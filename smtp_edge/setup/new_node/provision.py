@@ -21,8 +21,7 @@ from typing import Any
 from gossip.pki.identity import Authority, write_new
 from smtp_edge.config.own_address import complete_address
 from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
-from smtp_edge.config.text_files import decode_text, read_text
-from smtp_edge.config.toml_file import ConfigurationError, parse_toml
+from smtp_edge.config.toml_file import ConfigurationError, decode_toml, parse_toml
 from smtp_edge.config.values.endpoints import LOOPBACK, PORT_MAX, Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
@@ -108,7 +107,7 @@ def _provide_authority(plan: NodePlan, at: datetime) -> Authority:
 def find_seed(parent: Path) -> str:
     """Return the gossip address of the node in a folder, or "" if there is none."""
     try:
-        gossip = parse_toml(read_text(parent / "node.toml")).get("gossip", {})
+        gossip = parse_toml(decode_toml((parent / "node.toml").read_bytes())).get("gossip", {})
     except (OSError, ValueError):
         return ""
     return str(gossip.get("advertise") or gossip.get("listen") or "")
@@ -139,7 +138,7 @@ def warn_taken_ports(plan: NodePlan, file: str = "node.toml") -> Iterator[str]:
 
     The node then gets another port, which is written into `file`.
     """
-    shared = parse_toml(decode_text(plan.files[SHARED_FILE])) if SHARED_FILE in plan.files else None
+    shared = parse_toml(decode_toml(plan.files[SHARED_FILE])) if SHARED_FILE in plan.files else None
     listeners = [{"listen": f":{SMTP_PORT}", "loopback": True}] if shared is None else shared.get("listener", [])
     if plan.state is None:
         return
@@ -168,7 +167,7 @@ def _is_loopback_taken(plan: NodePlan, listen: str) -> bool:
 
 def _move_listeners(plan: NodePlan, ports: Mapping[str, int]) -> dict[str, Any]:
     """Return the sections that override those addresses in the shared file at which this node cannot listen."""
-    shared = parse_toml(decode_text(plan.files[SHARED_FILE]))
+    shared = parse_toml(decode_toml(plan.files[SHARED_FILE]))
     taken = _ports_of_siblings(plan) | {ports[name] + n for name in ("gossip", "mesh") for n in range(plan.workers)}
     is_here = plan.parent is None or is_loopback(plan.address)  # `init --from` prepares nodes for other machines
 

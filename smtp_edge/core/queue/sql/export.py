@@ -94,7 +94,7 @@ async def import_mail(store: DatabaseStore, path: Path, at: datetime) -> tuple[i
 def _read(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the messages of an export file. Raises StoreError if the file is incomplete."""
     try:
-        with path.open(encoding="utf-8") as file:
+        with path.open(encoding="utf-8-sig") as file:
             if json.loads(next(file, "{}")) != HEAD:
                 raise StoreError(f"{path} is no file of `smtpmesh queue export` that this release can read")
             for count, line in enumerate(file):

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from smtp_edge.config.text_files import TextFileError, decode_commented_text
+from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, decode_text
 from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, Service, parse_main, parse_master
 
@@ -155,7 +155,7 @@ def _read(path: Path) -> str:
     try:
         if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
             raise PostfixError(f"{path} is not a file of at most {FILE_BYTES_MAX // 1024**2} MiB")
-        return decode_commented_text(path.read_bytes())
+        return decode_text(path.read_bytes(), COMMENT_LINE)
     except OSError as error:
         raise PostfixError(f"{path} cannot be read: {error.strerror}") from error
     except TextFileError as error:

@@ -79,7 +79,6 @@ def test_a_user_who_may_not_read_the_configuration_is_told_to_use_sudo(
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    for module in ("config.toml_file", "cli.shared.endpoints"):
-        monkeypatch.setattr(f"smtp_edge.{module}.read_text", refuse)
+    monkeypatch.setattr(Path, "read_bytes", refuse)
     result = CliRunner().invoke(cli, [*command, "--config", str(tmp_path / "node.toml")])
     assert (result.exit_code, "Permission denied; use sudo" in result.stderr) == (78, True)

@@ -55,10 +55,9 @@ def test_a_variable_that_is_not_set_is_named(tmp_path: Path, monkeypatch: pytest
         load_configuration(tmp_path / "node.toml", files=False)
 
 
-def test_a_template_of_an_earlier_release_keeps_its_text() -> None:
-    raw = {"sink": [{"with": {"text": "Dear ${name}, from ${POD}", "token": "${TOKEN}"}}], "node": {"name": "a-${N}"}}
-    warnings: list[str] = []
-    problems = expand_environment(raw, {"POD": "mx"}, warnings.append)
+def test_an_unset_variable_within_a_longer_text_is_an_error() -> None:
+    raw = {"sink": [{"with": {"url": "https://${HOST}/hook", "text": "Dear $${name}, from ${POD}"}}]}
+    (problem,) = expand_environment(raw, {"POD": "mx"})
+    assert problem.key == "sink[0].with.url"
+    assert problem.text == "${HOST} is not set in the environment; to keep this text as it is, write $${HOST}"
     assert raw["sink"][0]["with"]["text"] == "Dear ${name}, from mx"
-    assert [warning.partition(":")[0] for warning in warnings] == ["sink[0].with.text"]
-    assert [problem.key for problem in problems] == ["sink[0].with.token", "node.name"]

@@ -15,7 +15,15 @@ from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import Account, hash_password, read_users
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.tables import TableError, load_table
-from smtp_edge.config.text_files import TextFileError, decode_text, explain_blanks, explain_pem, read_password
+from smtp_edge.config.text_files import (
+    TextFileError,
+    decode_text,
+    explain_blanks,
+    explain_pem,
+    read_password,
+    read_secret,
+)
+from smtp_edge.config.toml_file import decode_toml
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from tests.support.parts.listening import write_certificate
 
@@ -67,7 +75,27 @@ def test_a_code_page_is_named_with_its_line(tmp_path: Path) -> None:
 def test_the_comment_lines_of_a_table_may_have_a_code_page(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes("# Büro\r\n  # Jürgen\r\nsales: sue@example.net\r\n".encode("cp1252"))
-    assert load_table(file, str) == "\n\nsales: sue@example.net\n"
+    assert load_table(file, str) == "# B\ufffdro\n  # J\ufffdrgen\nsales: sue@example.net\n"
+
+
+@pytest.mark.parametrize("value", ['"B#üro"', "'B #üro'", '"""\n# Büro\n"""', '"\\" # Büro"'])
+def test_a_code_page_in_a_toml_string_is_no_comment(value: str) -> None:
+    assert decode_toml("a = 'x' # Büro\n".encode("cp1252")) == "a = 'x' # B\ufffdro\n"
+    with pytest.raises(TextFileError, match="has the byte 0xFC"):
+        decode_toml(f"a = {value}\n".encode("cp1252"))
+
+
+def test_a_password_in_a_code_page_is_no_comment(tmp_path: Path) -> None:
+    (tmp_path / "password").write_bytes("#Büro\n".encode("cp1252"))
+    with pytest.raises(TextFileError, match="has the byte 0xFC"):
+        read_password(tmp_path / "password")
+
+
+@given(st.binary(min_size=16, max_size=64).map(lambda raw: b"k" + raw.replace(b"\0", b"\1") + b"\0"))
+def test_a_binary_secret_stays_as_it_is(tmp_path_factory, secret: bytes) -> None:
+    file = tmp_path_factory.getbasetemp() / "binary-secret"
+    file.write_bytes(secret)
+    assert read_secret(file) == secret
 
 
 def test_typographic_quotes_are_named(tmp_path: Path) -> None:

@@ -101,12 +101,9 @@ def test_a_users_sink_gets_its_values_as_written_except_for_numbers_in_quotes() 
     assert not sink.setting_warnings
 
 
-def test_a_users_sink_that_works_against_its_annotations_loads_with_a_warning() -> None:
-    sink = load(f"{__name__}:Own", port=2.5, names="a")
-    assert sink.got[:2] == [2.5, "a"]
-    assert [text.partition(":")[0] for text in sink.setting_warnings] == ["with.port", "with.names"]
-    with pytest.raises(SinkError, match=r"with\.port: must be a whole number, not 'many'; can only concatenate"):
-        load(f"{__name__}:Own", port="many")
+def test_a_value_that_contradicts_an_annotation_of_a_users_sink_is_an_error() -> None:
+    with pytest.raises(SinkError, match=r"with\.port: must be a whole number, not 2\.5; with\.names: must be a list"):
+        load(f"{__name__}:Own", port=2.5, names="a")
 
 
 def test_a_module_that_fails_at_import_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,15 +22,15 @@ def readings(**changes: int) -> Readings:
     [
         (PLENTY, 1000, ""),
         (readings(free_bytes=400 * MIB), 1000, ""),
-        (readings(free_bytes=250 * MIB), 500, "250 MiB free on the disk of node.data_dir"),
-        (readings(free_bytes=100 * MIB), 0, "100 MiB free on the disk of node.data_dir"),
-        (readings(free_bytes=0), 0, "0 MiB free on the disk of node.data_dir"),
+        (readings(free_bytes=250 * MIB), 500, "250.0 MiB free on the disk of node.data_dir"),
+        (readings(free_bytes=100 * MIB), 0, "100.0 MiB free on the disk of node.data_dir"),
+        (readings(free_bytes=0), 0, "0 bytes free on the disk of node.data_dir"),
         (readings(entries=750), 1000, ""),
         (readings(entries=875), 500, "875 undelivered messages"),
         (readings(entries=1000), 0, "1000 undelivered messages"),
-        (readings(memory_bytes=350 * MIB), 500, "350 MiB of memory in use"),
-        (readings(memory_bytes=500 * MIB), 0, "500 MiB of memory in use"),
-        (readings(entries=875, free_bytes=130 * MIB), 100, "130 MiB free on the disk of node.data_dir"),
+        (readings(memory_bytes=350 * MIB), 500, "350.0 MiB of memory in use"),
+        (readings(memory_bytes=500 * MIB), 0, "500.0 MiB of memory in use"),
+        (readings(entries=875, free_bytes=130 * MIB), 100, "130.0 MiB free on the disk of node.data_dir"),
         (readings(entries=999), 4, "999 undelivered messages"),
     ],
 )
@@ -54,7 +54,7 @@ def test_overload_begins_at_once_and_lasts_until_it_has_been_over_for_a_while() 
     assert not gauge.read(PLENTY, 0.0).overloaded
     began = gauge.read(FULL, 1.0)
     assert (began.overloaded, began.headroom_permille) == (True, 0)
-    assert began.reason == "100 MiB free on the disk of node.data_dir"
+    assert began.reason == "100.0 MiB free on the disk of node.data_dir"
     assert gauge.read(PLENTY, 2.0).reason == began.reason
     assert gauge.read(PLENTY, 6.9).overloaded
     ended = gauge.read(PLENTY, 7.0)

@@ -98,7 +98,7 @@ async def test_memory_beyond_its_bound_refuses(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(room_module, "read_memory", lambda: 300 * 2**20)
     room = Surroundings().build(tmp_path, memory_bytes_max=256 * 2**20)
     await room.measure()
-    assert room.pressure == Overload(0, True, "300 MiB of memory in use")
+    assert room.pressure == Overload(0, True, "300.0 MiB of memory in use")
 
 
 async def test_a_disk_that_cannot_be_asked_is_in_trouble(tmp_path: Path) -> None:
