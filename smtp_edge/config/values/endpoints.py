@@ -129,7 +129,7 @@ def check_host(host: str) -> None:
     if Endpoint(host).address is not None:
         return
     if "${" in host:
-        raise ValueError(f"{host!r} is not a host name or address: its variable lacks braces")
+        raise ValueError(f"{host!r} is not a host name or address: it has a variable that is not set, or lacks braces")
     if "," in host or ";" in host:
         raise ValueError(f"{host!r} is not a host name or address: only one host can be named here")
     if not (host.isprintable() and _HOST_NAME.fullmatch(host)):
