@@ -80,7 +80,7 @@ async def test_strangers_are_refused_and_cannot_crowd_out_own_clients(listen, pr
 
 
 async def test_a_client_that_gives_up_waiting_is_reported_and_a_drain_ends_the_wait(listen, problems):
-    async with listen() as door:
+    async with listen(when_drained="reply") as door:
         shrink(door, 3)
         clients = [await dial(door) for _ in range(6)]
         await until(lambda: len(door.listener._waiting_since) == 3)
@@ -197,7 +197,7 @@ async def test_an_old_password_is_reported_and_its_address_is_no_stranger(listen
 async def test_a_first_burst_waits_for_its_first_login(listen, tmp_path, monkeypatch, password, greeting):
     monkeypatch.setattr("smtp_edge.auth.users.COST_LOG2", 2)
     (tmp_path / "users").write_text(f"shop:{hash_password('right')}\n")
-    async with listen(auth_users=tmp_path / "users", legacy_networks=[STRANGER]) as door:
+    async with listen(auth_users=tmp_path / "users", legacy_networks=[STRANGER], when_drained="reply") as door:
         door.listener._client_limits.configure(ListenerSettings(connections_per_client_max=1), LimitsSettings())
         first, second = await (await dial(door, STRANGER)).hello(), await dial(door, STRANGER)
         await until(lambda: door.listener._awaiting_login_count == 1)

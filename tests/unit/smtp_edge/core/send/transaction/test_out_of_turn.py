@@ -28,7 +28,7 @@ from tests.unit.smtp_edge.core.send.transaction.scripted_dialogue import convers
 
 TWICE = "250 2.0.0 yes\r\n250 2.0.0 yes"
 ONE_BY_ONE, BDAT, UNBOUND = (), ("CHUNKING",), ("PIPELINING",)
-LARGE = b"Subject: large\r\n\r\n" + (b"0" * 60_000 + b"\r\n") * 100
+LARGE = b"Subject: large\r\n\r\n" + (b"0" * 600 + b"\r\n") * 10_000
 """Lines as long as the fake server's answers may be rare, and more of them than sockets hold."""
 
 
