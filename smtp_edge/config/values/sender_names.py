@@ -4,7 +4,7 @@
     domain:example.org    client:192.0.2.7, client:2001:db8::/48
 
 Case and `+tags` are ignored, in logins too. People may leave the prefix out. Since a login can look like an address or
-a domain, such a name then stands for both.
+a domain, such a name then stands for both. Stops and selections of queued mail read pasted text with `read_pasted`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
+from urllib.parse import unquote
 
 from router.addresses import canonical_address, canonical_domain, fold_text
 from smtp_edge.config.values.networks import Networks, parse_address
@@ -24,6 +25,23 @@ KINDS = ("user", "sender", "domain", "client")
 EXAMPLES = "a login (alice), an address (alice@example.org), a domain (@example.org) or a client (192.0.2.7)"
 _LIKE_IPV4 = re.compile(r"\d+\.\d+\.[\d./:]+")
 """Matches mistyped addresses too. Taken for a login, such a name would stop nobody and still report success."""
+_QUOTES = "'`\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
+_INVISIBLE = "\ufeff\u200b\u200e\u200f\u202a\u202b\u202c\u2060"
+"""Characters that come along when text is copied from a page or a mail program."""
+_WORD = r'[^\s"<>()\[\],;:@]+'
+_LABEL = r"(?:[a-z0-9_*-]|[^\x00-\x7f\s])++"
+_ADDRESS = rf'(?:"(?:[^"\\]|\\.)*"|{_WORD})?@(?:\[[^\[\]\s]+\]|\.?{_LABEL}(?:\.{_LABEL})*\.?)'
+_BARE = re.compile(rf"{_ADDRESS}|{_WORD}|\[[0-9.]+\]|\[IPv6:[0-9a-f:.]+\]|[0-9a-f:./]+", re.IGNORECASE)
+"""Matches one address, domain, login or network with nothing around it."""
+_COMMENT = r"(?:\s*\([^()]*\))?"
+_DISPLAY_NAME = rf'(?:{_ADDRESS}\s*|(?:"[^"]*"|[^"<>@])*+)'
+_WRAPPED = re.compile(
+    rf"{_DISPLAY_NAME}<\s*({_BARE.pattern})\s*>{_COMMENT}|(?:[a-z-]+:\s+)?({_ADDRESS}){_COMMENT}", re.IGNORECASE
+)
+"""Matches an address with a display name, a comment or the name of its header field (RFC 5322 section 3.4)."""
+_IN_QUOTES = re.compile(rf'["{_QUOTES}]([^"]*)["{_QUOTES}]')
+_MAILTO = re.compile(r"\bmailto:([^\s<>?\]]*)(?:\?[^\s<>]*)?", re.IGNORECASE)
+"""Matches a link (RFC 6068), and captures its addresses."""
 
 
 class Sender(NamedTuple):
@@ -42,10 +60,61 @@ def identify(user: str, reverse_path: str, address: str) -> Sender:
     return Sender(_fold_user(user), sender, sender.rpartition("@")[2] if "@" in sender else "", address)
 
 
+def read_pasted(text: str) -> str:
+    """Return the one address, domain, login or network in a pasted text, without a display name or punctuation.
+
+    Raises ValueError if the text has none, or several.
+    """
+    text = text.strip().strip(_INVISIBLE).strip().rstrip(",; ")
+    if quoted := _IN_QUOTES.fullmatch(text):
+        text = quoted[1].strip()
+    text = _MAILTO.sub(lambda link: unquote(link[1]), text)
+    if text == NULL_SENDER or _BARE.fullmatch(text):
+        return text
+    if wrapped := _WRAPPED.fullmatch(text):
+        return wrapped[1] or wrapped[2]
+    is_list = text.count("@") > 1 or "," in text or ";" in text
+    raise ValueError(f"{text!r} must be {'one name, and not a list' if is_list else EXAMPLES}")
+
+
+def unwrap_name(text: str) -> str:
+    """Return a pasted name, with its prefix, as it would be typed. Raises ValueError.
+
+    Only a login after `user:` is taken as it stands, since it may have any characters.
+    """
+    kind, colon, rest = text.strip().partition(":")
+    if colon and kind.lower() == "user":
+        return text
+    if colon and kind.lower() in KINDS:
+        return f"{kind}:{read_pasted(rest)}"
+    bare = read_pasted(text)
+    return f"<{bare}>" if f"<{bare}>" in text and not bare.startswith("@") else bare
+
+
 def parse_name(text: str) -> str:
-    """Return the canonical form of a name as a person has typed it. Raises ValueError."""
+    """Return the canonical form of a name as a person has typed or pasted it. Raises ValueError."""
+    return _check_covers(parse_stored_name(unwrap_name(text)))
+
+
+def parse_stored_name(text: str) -> str:
+    """Return the canonical form of a name that a stored order may have, even if it covers nobody. Raises ValueError."""
     name = _parse_once(text)
     if _parse_once(name) != name:  # such as "@ a": when read again, the name would stand for another sender
+        raise ValueError(f"must be {EXAMPLES}")
+    return name
+
+
+def _check_covers(name: str) -> str:
+    """Return a canonical name. Raises ValueError if no sender can have it."""
+    kind, _, key = name.partition(":")
+    if kind == "user":
+        return name
+    key = key if kind in KINDS else name
+    if key.startswith(".") or "@." in key:
+        raise ValueError(f"must be {EXAMPLES}; a domain cannot stand for its subdomains")
+    is_address_as_domain = kind == "domain" and "@" in key
+    is_malformed = kind != "domain" and key.startswith(("[", "@"))
+    if is_address_as_domain or is_malformed:
         raise ValueError(f"must be {EXAMPLES}")
     return name
 

@@ -6,7 +6,7 @@ is never deleted unasked, because only clocks tell it from later mail.
 
 from __future__ import annotations
 
-from smtp_edge.config.values.sender_names import SenderNames, parse_name
+from smtp_edge.config.values.sender_names import SenderNames, parse_stored_name
 from smtp_edge.control.orders.standing import Facts, name_own_kind
 from smtp_edge.control.shared_facts.journal import Fact
 from smtp_edge.core.queue.entry import QueueEntry
@@ -69,6 +69,6 @@ class Removals:
 
 def _is_name(text: str) -> bool:
     try:
-        return parse_name(text) == text
+        return parse_stored_name(text) == text
     except ValueError:
         return False

@@ -17,7 +17,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.peer_extension import build_parameters, parse_transfer
 from smtp_edge.config.sections.senders import SenderLimitSettings, find_problems
 from smtp_edge.config.values.section import parse_section
-from smtp_edge.config.values.sender_names import SenderNames, identify, parse_name
+from smtp_edge.config.values.sender_names import SenderNames, identify, parse_name, parse_stored_name
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.envelope import Client, Envelope, MailData, Original, ReceivedMessage, Recipient, Transfer
 from smtp_edge.features.senders.gate import Gate
@@ -111,6 +111,17 @@ async def test_all_matching_sections_apply_and_the_strictest_action_wins() -> No
         ("Ann@Corp.test", "ann@corp.test"),
         ("user:ann+x@corp.test", "user:ann@corp.test"),
         ("<News@X.test>", "sender:news@x.test"),
+        ("News <News@X.test>", "sender:news@x.test"),
+        ('From: "Lee, Ann" <news@x.test>,', "sender:news@x.test"),
+        ("Lee, Ann <mailto:news@x.test>", "news@x.test"),
+        ("mailto:news%40x.test?subject=Hi", "news@x.test"),
+        ("news@x.test;", "news@x.test"),
+        ("from=<news@x.test>,", "sender:news@x.test"),
+        ("news@x.test <news@x.test>", "sender:news@x.test"),
+        ("news@x.test (News)", "news@x.test"),
+        ("'news@x.test'", "news@x.test"),
+        ("\ufeff\u201cnews@x.test\u201d", "news@x.test"),
+        ("sender: News <news@x.test>", "sender:news@x.test"),
         ("@X.test", "domain:x.test"),
         ("x.test", "x.test"),
         ("::ffff:192.0.2.1", "client:192.0.2.1"),
@@ -134,6 +145,25 @@ def test_an_invalid_sender_name_is_refused(typed: str) -> None:
         parse_name(typed)
 
 
+@pytest.mark.parametrize(
+    "typed",
+    [
+        *(
+            "a@x.test, b@x.test",
+            "a@x.test b@x.test",
+            "A <a@x.test>; B <b@x.test>",
+            "ann, bob",
+            "a@x.test, B <b@x.test>",
+            "mailto:a@x.test,b@x.test",
+        ),
+        *("Ann Lee", "ann@", "ann@x..test", ".x.test", "https://x.test/", "domain:ann@x.test", "mx[192.0.2.7]"),
+    ],
+)
+def test_pasted_text_that_would_stop_nobody_is_refused(typed: str) -> None:
+    with pytest.raises(ValueError, match="must be"):
+        parse_name(typed)
+
+
 @pytest.mark.parametrize("typed", ["192.0.2.256", "192.0.2", "192.0.2.", "192.0.2.7:25", "192.0.2/24"])
 def test_a_mistyped_ip_address_is_not_taken_for_a_login(typed: str) -> None:
     with pytest.raises(ValueError, match="neither an IP address nor a network"):
@@ -147,7 +177,7 @@ def test_a_parsed_name_is_canonical_and_can_be_looked_up(typed: str) -> None:
     with contextlib.suppress(ValueError):
         name = parse_name(typed)
     if name:
-        assert parse_name(name) == name
+        assert parse_stored_name(name) == name
         assert SenderNames([name]).find(identify("nobody", "no@body.test", "")) == ""
 
 
