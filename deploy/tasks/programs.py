@@ -60,6 +60,7 @@ APT_UNPACKED = {
     "exim4-daemon-light": "usr/sbin/exim4",
     "opensmtpd": "usr/sbin/smtpd",
     "slapd": "usr/sbin/slapd",
+    "nginx": "usr/sbin/nginx",
     "node-nodemailer": "usr/share/nodejs/nodemailer",
     "prometheus": "usr/bin/promtool",
     "postgrey": "usr/sbin/postgrey",

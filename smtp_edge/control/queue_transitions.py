@@ -8,8 +8,9 @@ bounce    anything not under way         failed, and reported to the sender as t
 remove    anything not under way         failed, reported to nobody: the operator takes the responsibility
 move      anything not under way         the same in another class, where it stays; due now unless it is held
 
-A stop or a limit releases only its own hold. An operator releases the latest hold, and during a stop only the
-operator's. Every order leaves a note in the history with the operator's name. A delivery in doubt stays in doubt.
+A stop or a limit releases only its own hold. An operator releases the selected hold or else the latest one, and during
+a stop only the operator's. Every order leaves a note in the history with the operator's name. A delivery in doubt stays
+in doubt. Recipients that are not selected are split off, and stay as they were.
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
+from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, plan_state
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
+from smtp_edge.envelope import Recipient
 
 RETURNED = "returned by the administrator of this relay"
 RETURNED_STATUS = "5.3.0"
@@ -81,10 +84,12 @@ class QueueOrder:
     hop: str = ""
     """The hop id of the peer, for a move to a peer."""
     all: bool = False
-    """Whether the operator has confirmed that the command applies to the whole queue, if nothing is selected."""
+    """Whether the operator has confirmed that the command applies to the whole queue, or to a plan of it."""
     dry_run: bool = False
     count_only: bool = False
     """Whether a dry run may leave out the keys of the deliveries, so that it need not read a large queue."""
+    has_more: bool = False
+    """Whether the order is a batch of a plan, and further batches follow."""
     unanswered: bool = False
     """Whether a retry also ends the attempts that a smart host leaves unanswered."""
     keeps_route: Callable[[Claim], bool] = lambda _claim: True
@@ -105,7 +110,7 @@ def applies(action: OrderAction, state: DeliveryState, holds: Sequence[Hold], ow
     return state in APPLIES_TO[action] and not (action is OrderAction.HOLD and (own or BY_OPERATOR) in holds)
 
 
-def plan_release(claim: Claim, own: Hold | None, hooks: Hooks) -> Wait | None:
+def plan_release(order: QueueOrder, claim: Claim, hooks: Hooks) -> Wait | None:
     """Return the record of a held delivery after a release, or None if it has no hold that the release may remove.
 
     Held mail of a stopped sender gets the hold of the stop now, so that it does not count as released. An operator
@@ -113,7 +118,10 @@ def plan_release(claim: Claim, own: Hold | None, hooks: Hooks) -> Wait | None:
     """
     wait = claim.delivery.wait
     stops = [hold for hold in hooks.find_holds(claim.entry) if hold.holder is Holder.STOP]
-    own = own or (BY_OPERATOR if stops else next(reversed(wait.holds), None))
+    named = order.selection.hold
+    holds = [hold for hold in wait.holds if named is None or _is_meant(hold, named)]
+    permitted = [hold for hold in holds if hold == BY_OPERATOR or not stops]
+    own = order.hold or next(reversed(permitted), None)
     return wait.release(own).hold(stops) if own is not None and own in wait.holds else None
 
 
@@ -126,11 +134,17 @@ def decide(
     note = order.build_note(at)
     if not applies(order.action, before, wait.holds, order.hold):
         return None
+    selected, others = order.selection.divide(claim)
+    division = None
+    if others:
+        division = plan_split(claim, [selected, others])
+        claim = claim.narrow(selected)
+        note = replace(note, detail=f"{note.detail} (only for {_name_some(selected)})")
     match order.action:
         case OrderAction.HOLD:
             settlement = plan_state(claim, DeliveryState.HELD, note, wait.hold([order.hold or BY_OPERATOR]))
         case OrderAction.RELEASE:
-            released = plan_release(claim, order.hold, hooks)
+            released = plan_release(order, claim, hooks)
             if released is None:
                 return None
             settlement = plan_state(claim, DeliveryState.QUEUED, note, released)
@@ -143,6 +157,8 @@ def decide(
             )
         case OrderAction.REMOVE:
             settlement = plan_state(claim, DeliveryState.FAILED, note)
+        case OrderAction.MOVE if order.hop:  # the delivery is only divided here, and then handed over
+            settlement = replace(plan_state(claim, DeliveryState.QUEUED, note), notes=())
         case OrderAction.MOVE:
             moved = plan_state(claim, DeliveryState.DEFERRED, note, replace(wait, chosen_class=order.class_id))
             due_at = None if wait.holds else at
@@ -150,4 +166,14 @@ def decide(
     if hooks.settling and (settlement.state.final or order.action is OrderAction.HOLD):
         explained = replace(settlement, reply=f"{note.event} {note.detail}")
         settlement = replace(settlement, reports=hooks.complete(claim, explained, at).reports)
-    return OperatorDecision(before, settlement)
+    return OperatorDecision(before, settlement, division)
+
+
+def _is_meant(hold: Hold, named: Hold) -> bool:
+    """Return True if a hold is one that a selection names (see `Selection.hold`)."""
+    return hold.holder is named.holder and named.name in ("", hold.name)
+
+
+def _name_some(recipients: Sequence[Recipient]) -> str:
+    first = recipients[0].address
+    return f"{first} and {len(recipients) - 1} more" if len(recipients) > 1 else first

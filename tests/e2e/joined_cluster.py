@@ -44,7 +44,7 @@ class JoinedCluster:
         self.nodes: dict[str, Fork] = {}
         self._server = Controller(self.host, "127.0.0.1", find_port(set()))  # Controller cannot choose a port itself
 
-    def start(self) -> None:
+    def start(self, queue_keys: str = "") -> None:
         machines = self.machines
         self._server.start()
         self.run("init", "mx1", "--address", machines.address(1), "--smart-host", f"127.0.0.1:{self._server.port}")
@@ -54,7 +54,7 @@ class JoinedCluster:
         assert inviting.wait(30) == 0
         for name in NAMES:
             with (machines.folder / name / "node.toml").open("a") as config:
-                config.write("\n[queue]\nhistory_subjects = true\nretry_first_s = 600\n")
+                config.write(f"\n[queue]\nhistory_subjects = true\nretry_first_s = 600\n{queue_keys}")
             machines.serve(name)
             self.nodes[name] = machines.processes[-1]
         for name in NAMES:

@@ -192,6 +192,7 @@ def test_an_act_changes_what_was_counted_and_a_refresh_keeps_the_input(cluster: 
 
     press(page, queue.get_by_role("button", name="Remove"))
     confirm(page, "Remove 1", "1 delivery removed")
+    sender.fill("")
     press(page, queue.get_by_role("button", name="Hold"))
     expect(page.get_by_role("dialog")).to_contain_text("Hold 3 deliveries?")
     cluster.send("mx2", "news@example.org", "uncounted@later.example")
@@ -212,8 +213,8 @@ def test_a_sender_is_stopped_everywhere_and_resumed(cluster: JoinedCluster, page
         cluster.send(name, "leak@example.org", f"{name}@victim.example")
     expect(page.get_by_role("region", name="Stopped senders").get_by_role("link")).to_have_text("3")
     assert recipients.isdisjoint(cluster.host.delivered)
-    press(page, page.get_by_role("region", name="Stopped senders").get_by_role("button"))
-    expect(page.get_by_role("dialog")).to_contain_text("3 deliveries would be released")
+    press(page, page.get_by_role("region", name="Stopped senders").get_by_role("button", name="Resume"))
+    expect(page.get_by_role("dialog")).to_contain_text("would release 3 deliveries")
     confirm(page, "Resume", "3 deliveries released")
     wait_until(lambda: recipients <= set(cluster.host.delivered), 30, "the released mail is delivered")
 

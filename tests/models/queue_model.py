@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 Key = tuple[str, int]
@@ -61,7 +62,15 @@ class QueueModel(dict[Key, Delivery]):
         for other in others:
             self.add(key[0], other)
 
-    def order(self, key: Key, action: str, holder: str, route: str) -> None:
+    def split_off(self, key: Key, selected: tuple[str, ...], tokens: Callable[[Key], str]) -> None:
+        """Give the recipients that are not selected a delivery of their own, which is the same in all else."""
+        whole = self[key]
+        others = tuple(to for to in whole.recipients if to not in selected)
+        new_key = key[0], self._highest[key[0]] + 1
+        self.change(key, recipients=selected, token=tokens(key))
+        self.add(key[0], replace(whole, recipients=others, token=tokens(new_key)))
+
+    def order(self, key: Key, action: str, holder: str, route: str, named: str = "") -> None:
         it = self[key]
         if it.is_claimed:
             return
@@ -74,12 +83,21 @@ class QueueModel(dict[Key, Delivery]):
         elif action == "hold" and holder not in it.holds:
             self.change(key, wait=0, holds=(*it.holds, holder))
         elif action == "release" and it.holds:
-            self.change(key, holds=self._release(it, holder))
+            self.change(key, holds=self._release(it, holder, named))
 
-    def _release(self, it: Delivery, holder: str) -> tuple[str, ...]:
-        """Each holder ends its own hold. The operator ends the latest one, unless the sender is stopped."""
+    def fits(self, key: Key, action: str, holder: str, named: str) -> bool:
+        """Return True if an order other than a retry changes a delivery that is not being attempted."""
+        it = self[key]
+        if action == "release":
+            return bool(it.holds) and self._release(it, holder, named) != it.holds
+        return action != "hold" or holder not in it.holds
+
+    def _release(self, it: Delivery, holder: str, named: str) -> tuple[str, ...]:
+        """Each holder ends its own hold. The operator ends the named or latest one, unless the sender is stopped."""
         if holder == "operator" and it.sender not in self.stopped:
-            return it.holds[:-1]
+            return tuple(hold for hold in it.holds if hold != (named or it.holds[-1]))
+        if holder == "operator" and named:
+            return it.holds
         if holder not in it.holds:
             return it.holds
         left = tuple(hold for hold in it.holds if hold != holder)

@@ -22,7 +22,7 @@ from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, Sma
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, NewEntry, Reclassification, Settlement
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.selection import PlannedMessage, Selection, digest_address
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import MailData, Recipient
@@ -40,6 +40,8 @@ DOMAINS = ("x.test", "sub.x.test", "xx.test")
 HOLDERS = (*(f"stop {sender}" for sender in SENDERS[::2]), f"limit {SENDERS[0]}")
 MINUTE = timedelta(minutes=1)
 DELIVERIES_MAX = 14
+Selected = dict[Key, tuple[str, ...]]
+"""The selected recipients of each selected delivery."""
 
 
 def build_hold(name: str) -> Hold:
@@ -55,6 +57,7 @@ class Trial:
         self.model = QueueModel()
         self.claims: dict[Key, Claim] = {}
         self.stale: list[Claim] = []
+        self.plans: list[tuple[OrderAction, Selection, set[tuple[str, str]]]] = []
         self.transfers: list[NewEntry] = []
         self.ids = (f"Q{number:011d}" for number in itertools.count())
         settings = Settings(
@@ -256,8 +259,8 @@ class Trial:
             plans.append(Reclassification(*key, token, tuple(map(Recipient, planned)), groups))
         await self.commit(dice, self.store.regroup(plans))
 
-    def draw_selection(self, dice: Dice) -> tuple[Selection, list[Key]]:
-        """Return up to two conditions, and the deliveries that meet them."""
+    def draw_selection(self, dice: Dice) -> tuple[Selection, Selected]:
+        """Return up to two conditions, and the recipients that meet them."""
         ids = tuple(queue_id for queue_id, _ in dice.some(self.model)) or ("unknown",)
         routes = tuple(dice.sample(ROUTES, 2))
         senders = tuple(dice.sample(SENDERS, dice.pick(1, 2)))
@@ -268,14 +271,46 @@ class Trial:
             "queue_ids": (ids, lambda key, it: key[0] in ids),
             "class_ids": (routes, lambda key, it: it.route in routes),
             "senders": (senders, lambda key, it: it.sender in senders),
-            "domains": (domains, lambda key, it: any(to.split("@")[1] in domains for to in it.recipients)),
-            "recipients": (addresses, lambda key, it: set(addresses) & set(it.recipients)),
+            "domains": (domains, lambda key, it: it.recipients[0].split("@")[1] in domains),
+            "recipients": (addresses, lambda key, it: it.recipients[0] in addresses),
             "states": ((DeliveryState.HELD,), lambda key, it: it.holds),
             "hold": (build_hold(holder), lambda key, it: holder in it.holds),
         }
         chosen = dice.sample(list(conditions.items()), dice.pick(0, 1, 1, 2))
-        keys = [key for key, it in self.model.items() if all(meets(key, it) for _, (_, meets) in chosen)]
-        return Selection(**{name: value for name, (value, _) in chosen}), keys
+        selected = self.select(lambda key, it: all(meets(key, it) for _, (_, meets) in chosen))
+        return Selection(**{name: value for name, (value, _) in chosen}), selected
+
+    def select(self, meets: Callable[[Key, Delivery], object]) -> Selected:
+        """Ask `meets` about each recipient, as if it had a delivery of its own."""
+        found = {
+            key: tuple(to for to in it.recipients if meets(key, replace(it, recipients=(to,))))
+            for key, it in sorted(self.model.items())
+        }
+        return {key: recipients for key, recipients in found.items() if recipients}
+
+    def build_commands(self) -> QueueCommands:
+        return QueueCommands(replace(self.node.context, store=self.store), self.node.dispatcher)
+
+    async def plan(self, dice: Dice) -> None:
+        """Make a plan, which a later step applies after mail has arrived, left and been divided."""
+        action = dice.pick(OrderAction.REMOVE, OrderAction.BOUNCE, OrderAction.HOLD, OrderAction.MOVE)
+        selection, selected = self.draw_selection(dice)
+        done = await self.build_commands().carry_out(QueueOrder(action, selection, "sue", all=True, dry_run=True))
+        shown = {(queue_id, to) for (queue_id, _), addresses in done.planned for to in addresses}
+        fitting = [key for key in selected if self.model.fits(key, action, "operator", "")]
+        assert shown == {(key[0], to) for key in fitting for to in selected[key]}
+        last_copies = await self.store.find_last_copies([queue_id for queue_id, _ in shown])
+        digests = {queue_id: PlannedMessage(last_copies.get(queue_id, 0)) for queue_id, _ in sorted(shown)}
+        for (queue_id, copy), addresses in done.planned:
+            digests[queue_id].add(copy, [digest_address(to) for to in addresses])
+        if shown:
+            self.plans.append((action, Selection(tuple(digests), planned=digests), shown))
+
+    async def apply_plan(self, dice: Dice) -> None:
+        if self.plans:
+            action, selection, shown = self.plans.pop(0)
+            selected = self.select(lambda key, it: (key[0], it.recipients[0]) in shown)
+            await self.give_order(dice, action, "operator", selection, selected)
 
     async def order(self, dice: Dice) -> None:
         action = dice.pick(*OrderAction, *[OrderAction.HOLD] * 2, *[OrderAction.RELEASE] * 4)
@@ -285,28 +320,35 @@ class Trial:
     async def hold_by_several(self, dice: Dice) -> None:
         """Let all holders hold one message, and most of them release it in another order."""
         for queue_id, _ in dice.some(self.model.list_free())[:1]:
-            keys = [key for key in self.model if key[0] == queue_id]
+            keys = {key: it.recipients for key, it in self.model.items() if key[0] == queue_id}
             for action, share in ((OrderAction.HOLD, 1), (OrderAction.RELEASE, 0.8)):
                 for holder in dice.some((*HOLDERS, "operator"), share):
                     await self.give_order(dice, action, holder, Selection((queue_id,)), keys)
                     await self.compare()
 
     async def give_order(
-        self, dice: Dice, action: OrderAction, holder: str, selection: Selection, keys: list[Key]
+        self, dice: Dice, action: OrderAction, holder: str, selection: Selection, keys: Selected
     ) -> None:
         route = dice.choice(ROUTES) if action == "move" else ""
         self.model.stopped = dice.some(SENDERS, 0.25)
         hold = None if holder == "operator" else build_hold(holder)
         order = QueueOrder(action, selection, "sue", class_id=route, all=True, hold=hold, dry_run=dice.chance(0.1))
         note(f"  {action} {route} by {holder} of {keys}; dry run: {order.dry_run}; stopped: {self.model.stopped}")
-        commands = QueueCommands(replace(self.node.context, store=self.store), self.node.dispatcher)
-        await self.commit(dice, commands.carry_out_fully(order))
+        await self.commit(dice, self.build_commands().carry_out_fully(order))
         if order.dry_run:
             return
         if action == "bounce":
             await self.deliver_bounces([self.model[key].sender for key in keys if key not in self.claims])
-        for key in keys:
-            self.model.order(key, action, holder, route)
+        named = f"{selection.hold.holder} {selection.hold.name}" if selection.hold else ""
+        tokens = {it.key: it.delivery.transfer_token for it in (await self.store.find(Selection(), 1000)).found}
+        for key, selected in keys.items():
+            it = self.model[key]
+            is_deferred = self.found[key].delivery.state == "deferred"
+            fits = is_deferred if action == "retry" else self.model.fits(key, action, holder, named)
+            if fits and not it.is_claimed and selected != it.recipients:
+                assert tokens.get(key) != it.token
+                self.model.split_off(key, selected, tokens.get)
+            self.model.order(key, action, holder, route, named)
 
     async def deliver_bounces(self, senders: list[str]) -> None:
         bounces = (await self.store.find(Selection(senders=("<>",)), 1000)).found
@@ -352,6 +394,8 @@ WEIGHTS = {
     Trial.settle: 12,
     Trial.split: 5,
     Trial.order: 16,
+    Trial.plan: 4,
+    Trial.apply_plan: 3,
     Trial.hold_by_several: 0.7,
     Trial.wake: 2,
     Trial.wait_and_prune: 2,

@@ -148,7 +148,7 @@ def check_javascript(text: str, _: Path) -> None:
 
 
 def check_nginx(text: str, _: Path) -> None:
-    """Check only the form of the lines, since the tests do not install nginx."""
+    """Check only the form of the lines. A slow test runs them in nginx."""
     assert re.fullmatch(r"location \S+ \{\n(?: +\w+ [^;{}\n]+;\n)+\}\s*", text)
 
 

@@ -7,6 +7,7 @@ the same time, so nodes that hang cost their timeout only once.
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -54,12 +55,19 @@ class Cluster:
         self._names: dict[str, str] = {}
         """The name that the node at each address last gave, so that it is recognised when it falls silent."""
         self._lock = threading.Lock()
+        self._user = ""
 
     def __enter__(self) -> Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def act_for(self, user: str) -> Cluster:
+        """Return access over the same connections, whose changes the nodes record under the name of `user`."""
+        cluster = copy.copy(self)
+        cluster._user = user
+        return cluster
 
     def close(self) -> None:
         """Close all connections."""
@@ -157,7 +165,7 @@ class Cluster:
 
     def _send_to_entry(self, entry: Entry, method: str, request: bytes, timeout_s: float) -> bytes:
         try:
-            return self._connect(entry).send(method, request, timeout_s)
+            return self._connect(entry).send(method, request, timeout_s, self._user)
         except UnreachableError:
             with self._lock:  # the node may return with another certificate; other threads may still use the client
                 self._clients.pop(entry.address, None)
@@ -166,7 +174,7 @@ class Cluster:
     def _send_to_member(self, entry: Entry, member: pb.Node, method: str, request: bytes, timeout_s: float) -> bytes:
         """Call a member through `entry`. If the call is not allowed that way, try the member's own admin address."""
         try:
-            return self._connect(entry).forward(member.node_id, method, request, timeout_s)
+            return self._connect(entry).forward(member.node_id, method, request, timeout_s, self._user)
         except CallError as error:
             if FAILURES.get(error.code) is not Failure.CLOSED or self._files is None or not member.admin_address:
                 raise

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from smtp_edge.admin.calls.forwarder import Forwarder
-from smtp_edge.admin.client.connection import MAIL_READER_HEADER, READER_HEADER, USER_HEADER
+from smtp_edge.admin.client.connection import MAIL_READER_HEADER, READER_HEADER, USER_HEADER, encode_user
 from smtp_edge.admin.server.roles import NotAllowedError, Roles
 from smtp_edge.control.orders.rights import refuse_mail
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -35,7 +35,7 @@ class ForwardingService(pb_grpc.ForwardingServicer):
         if not (request.method.isascii() and request.method.isalnum()):
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"{request.method!r} is not the name of a call")
         try:
-            header = (USER_HEADER, self._roles.demand_operator(context).encode("ascii", "replace").decode())
+            header = (USER_HEADER, encode_user(self._roles.demand_operator(context)))
         except NotAllowedError:
             header = (READER_HEADER, "1")
         metadata = [header]

@@ -1,22 +1,25 @@
-"""Selects deliveries by id, class, recipient domain, sender, state and age.
+"""Selects the recipients of queued mail by id, class, address, sender, login, client, state, hold and age.
 
-A delivery must meet one condition of each kind that is given: `--domain a.example --domain b.example --older 1h`
-selects mail to either domain that is an hour old. `Selection.where` narrows the search in SQL, and `Selection.matches`
-makes the exact decision.
+A recipient must meet one condition of each kind that is given: `--domain a.example --domain b.example --older 1h`
+selects mail to either domain that is an hour old. A delivery is selected if one of its recipients is.
+`Selection.where` narrows the search in SQL, and `Selection.matches` makes the exact decision.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from router.addresses import canonical_address, canonical_domain, split_address
 from smtp_edge.config.own_classes import EVENTS_CLASS
+from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.core.queue.entry import EVENTS_BODY_TYPE, Claim, DeliveryState, Key, to_us
 from smtp_edge.core.queue.wait import Hold
+from smtp_edge.envelope import Recipient
 
 UNFINISHED = tuple(state for state in DeliveryState if not state.final)
 NULL_SENDER = "<>"
@@ -24,6 +27,23 @@ END = "~"
 """A position after every queue id."""
 _OTHER_SPELLINGS = ("%\\\\u%", '%\\\\"%', "%@[ipv6:%")
 """LIKE patterns for JSON with an address that may not be canonical: one with Unicode, quotes or an IPv6 address."""
+
+
+@dataclass(slots=True)
+class PlannedMessage:
+    """The recipients of one message that a plan has shown, as the digests of their addresses (`digest_address`)."""
+
+    last_copy: int
+    """The highest number of a delivery when the plan was made. Later ones were split off, from any of the others."""
+    by_copy: dict[int, set[int]] = field(default_factory=dict)
+    everybody: set[int] = field(default_factory=set)
+
+    def add(self, copy: int, digests: Collection[int]) -> None:
+        self.by_copy[copy] = set(digests)
+        self.everybody.update(digests)
+
+    def has(self, copy: int, address: str) -> bool:
+        return digest_address(address) in (self.everybody if copy > self.last_copy else self.by_copy.get(copy, ()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +69,15 @@ class Selection:
     in_doubt_hop: str = ""
     """Selects mail that this next hop may have accepted without its reply arriving."""
     hold: Hold | None = None
-    """Selects deliveries that have a hold with this holder and name."""
+    """Selects deliveries that have a hold with this holder and name, or with any name if this one has none."""
+    submitters: tuple[SenderNames, ...] = ()
+    """Sets of logins or clients. Each must cover whoever has given the message to the cluster."""
+    keys: frozenset[Key] = frozenset()
+    """Selects single deliveries of the messages in `queue_ids`."""
+    planned: Mapping[str, PlannedMessage] | None = None
+    """The selected recipients of each message in `queue_ids`."""
+    planned_damaged: tuple[str, ...] = ()
+    """The messages whose unreadable deliveries belong to the plan too."""
     only_mail: bool = False
     """Leaves out the entries with delivery events."""
     end_id: str = END
@@ -60,22 +88,49 @@ class Selection:
         """True if the selection has no conditions."""
         return self == Selection()
 
-    def matches(self, sender: str, recipients: Sequence[str]) -> bool:
+    @property
+    def names_recipients(self) -> bool:
+        """True if the selection may cover only some of the recipients of a delivery."""
+        return bool(self.domains or self.recipients or self.planned)
+
+    def matches(self, claim: Claim) -> bool:
         """Return True if a delivery that the SQL from `where` has found really meets the conditions."""
-        if self.domains and not any(map(self._has_domain, recipients)):
+        if self.submitters:
+            client, _, login = claim.entry.submitter.partition(" ")
+            if not all(names.find_any(login, [""], client) for names in self.submitters):
+                return False
+        if self.keys and claim.key not in self.keys:
             return False
-        if self.recipients and not any(map(self._has_recipient, recipients)):
+        if self.names_recipients and not self.divide(claim)[0]:
             return False
-        return not self.senders or any(_matches_address(sender, wanted) for wanted in self.senders)
+        return self.has_sender(claim.entry.envelope.sender)
 
-    def count_others(self, recipients: Sequence[str]) -> int:
-        """Count the recipients of a selected delivery that the conditions on recipients and domains do not name."""
-        if not (self.domains or self.recipients):
-            return 0
-        return sum(not (self._has_domain(address) or self._has_recipient(address)) for address in recipients)
+    def has_sender(self, address: str) -> bool:
+        return not self.senders or any(_matches_address(address, wanted) for wanted in self.senders)
 
-    def _has_recipient(self, address: str) -> bool:
-        return any(_matches_address(address, wanted) for wanted in self.recipients)
+    def has_recipient(self, key: Key, address: str) -> bool:
+        """Return True if the conditions on recipients hold for one recipient of a delivery."""
+        queue_id, copy = key
+        if self.planned is not None and not (queue_id in self.planned and self.planned[queue_id].has(copy, address)):
+            return False
+        if self.domains and not self._has_domain(address):
+            return False
+        return not self.recipients or any(_matches_address(address, wanted) for wanted in self.recipients)
+
+    def divide(self, claim: Claim) -> tuple[tuple[Recipient, ...], tuple[Recipient, ...]]:
+        """Return the selected recipients of a delivery, and its others."""
+        if not self.names_recipients:
+            return claim.delivery.recipients, ()
+        selected: list[Recipient] = []
+        others: list[Recipient] = []
+        for recipient in claim.delivery.recipients:
+            (selected if self.has_recipient(claim.key, recipient.address) else others).append(recipient)
+        return tuple(selected), tuple(others)
+
+    def narrow(self, claim: Claim) -> Claim:
+        """Return a selected delivery as it would be without the recipients that are not selected."""
+        selected, others = self.divide(claim)
+        return claim.narrow(selected) if others else claim
 
     def _has_domain(self, address: str) -> bool:
         domain = canonical_domain(split_address(address)[2])
@@ -130,6 +185,11 @@ class Selection:
             yield [*patterns, *_OTHER_SPELLINGS]
         if self.message_ids:
             yield [f"%{_quoted_pair('message_id', message_id)}%" for message_id in self.message_ids]
+
+
+def digest_address(address: str) -> int:
+    """Compute the 64-bit number by which a plan names one recipient of a message."""
+    return int.from_bytes(hashlib.blake2b(address.encode("utf-8", "surrogatepass"), digest_size=8).digest())
 
 
 def _match_patterns(column: str, conditions: Iterator[list[str]]) -> tuple[list[str], list[str]]:
@@ -200,8 +260,10 @@ class SelectedPage:
 
     keys: Sequence[Key]
     states: Sequence[str]
+    recipients: Sequence[Sequence[str]]
+    """The selected addresses."""
     other_recipients: Sequence[int]
-    """The numbers of recipients that the selection does not name (see `Selection.count_others`)."""
+    """The numbers of recipients that are not selected."""
     after: SearchPosition | None
     """The position after which the next page begins, or None on the last page."""
 
@@ -219,4 +281,4 @@ class Damaged:
 
 def _encode_hold_key(hold: Hold) -> str:
     """Return the text that the column `holds` contains if it has a hold with this holder and name."""
-    return json.dumps([hold.holder, hold.name], separators=(",", ":"))[:-1] + ","
+    return json.dumps([hold.holder, hold.name] if hold.name else [hold.holder], separators=(",", ":"))[:-1] + ","

@@ -41,6 +41,10 @@ class Visitor:
     is_mail_reader: bool
     """False if the visitor may not read the content of mail, even with the right to change things."""
 
+    @property
+    def may_read_mail(self) -> bool:
+        return self.may_change and self.is_mail_reader
+
 
 class Gate(Protocol):
     """The check of each request."""

@@ -17,11 +17,9 @@ from google.protobuf.message import Message
 from smtp_edge.admin.client.answers import will_learn
 from smtp_edge.admin.client.connection import METHODS
 from smtp_edge.admin.client.node_client import NodeClient
+from smtp_edge.admin.client.sender_orders import TIMEOUT_S
 from smtp_edge.tools.web.live import LivePage
-from smtp_edge.tools.web.nodes import Json, RequestError, check_answers, convert_message, parse_missing
-
-SENDER_S = 600.0
-"""How long a node may take to find or change the mail of one sender, which may be all of its queue."""
+from smtp_edge.tools.web.nodes import Json, Nodes, RequestError, check_answers, convert_message, parse_missing
 
 
 class Reach(enum.Enum):
@@ -48,20 +46,21 @@ CALLS = {
     "UndrainNode": ListedCall(Reach.NAMED_NODE),
     "DrainHost": ListedCall(Reach.CLUSTER),
     "UndrainHost": ListedCall(Reach.CLUSTER),
-    "StopSender": ListedCall(Reach.ANY_NODE, SENDER_S),
-    "ResumeSender": ListedCall(Reach.ANY_NODE, SENDER_S),
-    "ReleaseSenderMail": ListedCall(Reach.ALL_NODES, SENDER_S),
+    "StopSender": ListedCall(Reach.ANY_NODE, TIMEOUT_S),
+    "ResumeSender": ListedCall(Reach.ANY_NODE, TIMEOUT_S),
+    "ReleaseSenderMail": ListedCall(Reach.ALL_NODES, TIMEOUT_S),
     "Suppress": ListedCall(Reach.ANY_NODE),
     "Unsuppress": ListedCall(Reach.ANY_NODE),
 }
 """The admin calls that a browser may make, by their names in `admin.proto`."""
 
 
-async def pass_call(live: LivePage, method: str, fields: Json, node: str) -> Json:
+async def pass_call(live: LivePage, method: str, fields: Json, node: str, user: str) -> Json:
     """Make a call of `CALLS`, and return the nodes' `answers` by name and the `missing` nodes. Raises RequestError."""
     listed = CALLS[method]
+    nodes = live.nodes.act_for(user)
     if listed.reach is Reach.CLUSTER:
-        return await _give_order(live, method, fields)
+        return await _give_order(nodes, method, fields)
     request = _build_request(method, fields)
 
     def ask(client: NodeClient) -> Json:
@@ -69,19 +68,19 @@ async def pass_call(live: LivePage, method: str, fields: Json, node: str) -> Jso
 
     if listed.reach is Reach.ANY_NODE:
         chosen = await live.choose_node()
-        answer = await live.nodes.ask_one(chosen, ask)
+        answer = await nodes.ask_one(chosen, ask)
         return {"answers": {chosen: answer}, "missing": parse_missing(answer.get("missing", ()))}
-    answers = await live.nodes.ask(ask, [node] if listed.reach is Reach.NAMED_NODE else [])
+    answers = await nodes.ask(ask, [node] if listed.reach is Reach.NAMED_NODE else [])
     if answers.absent and not answers.values:
         raise RequestError(answers.absent[0])
     return {"answers": answers.values, "missing": answers.missing}
 
 
-async def _give_order(live: LivePage, method: str, fields: Json) -> Json:
+async def _give_order(nodes: Nodes, method: str, fields: Json) -> Json:
     """Give an order to the cluster, as `pass_call` describes."""
     request = _build_request(method, {"cluster": True, "command_id": secrets.token_hex(8), **fields})
     asked = await asyncio.to_thread(
-        live.nodes.cluster.ask, lambda client: getattr(client, method)(request), with_stopped=True
+        nodes.cluster.ask, lambda client: getattr(client, method)(request), with_stopped=True
     )
     answers = check_answers(asked)
     if answers.absent and not answers.values:

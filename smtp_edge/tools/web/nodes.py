@@ -37,6 +37,10 @@ class Nodes:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
 
+    def act_for(self, user: str) -> Nodes:
+        """Return the same nodes, which record changes under the name of a user of the console."""
+        return Nodes(self.cluster.act_for(user))
+
     async def ask(self, ask: Ask[T], names: Sequence[str] = ()) -> Answers[T]:
         """Call `ask` for each named node, or for all nodes if none is named.
 

@@ -7,8 +7,9 @@
     POST /call/NAME    makes an admin call, such as DrainHost; `calls.CALLS` has the names
     POST /order        a short form of the calls that drain a node or a smart host, or end the drain
     POST /sender       a short form of the calls that stop or resume a sender, or release its mail
-    POST /count        counts the queued mail that an action would change, and returns a ticket
-    POST /act          changes the mail that was counted for a ticket
+    POST /stop         stops or resumes a sender, and returns the verdict
+    POST /count        plans a change of queued mail, and returns a ticket
+    POST /act          applies the plan of a ticket, and returns the verdict
 
 Queries and orders answer with `{"result": ...}`, or with `{"error": TEXT}` for the operator. Nobody gets more rights
 than the user who runs the command, because nodes check each order as they check commands.
@@ -30,6 +31,7 @@ import structlog
 from aiohttp import web
 
 from smtp_edge.admin.client.content import read_content
+from smtp_edge.admin.client.sender_orders import OrderKind
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.sinks.message.preview import build_preview
@@ -37,9 +39,10 @@ from smtp_edge.tools.web.access import Gate, Visitor
 from smtp_edge.tools.web.calls import CALLS, pass_call
 from smtp_edge.tools.web.live import LivePage
 from smtp_edge.tools.web.nodes import Json, RequestError
-from smtp_edge.tools.web.orders import QueueOrders
+from smtp_edge.tools.web.orders import QueueOrders, order_sender
 from smtp_edge.tools.web.queries import QUERIES
 from smtp_edge.tools.web.short_orders import DrainOrder, SenderOrder
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 log = structlog.get_logger()
 
@@ -76,6 +79,16 @@ class CountBody(msgspec.Struct, forbid_unknown_fields=True):
     action: Literal["retry", "hold", "release", "bounce", "remove"]
     filter: dict[str, str]
     picked: dict[str, list[str]] | None = None
+    all: bool = False
+
+
+class StopBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of POST /stop."""
+
+    order: OrderKind
+    name: str
+    dry_run: bool = False
+    reason: str = ""
 
 
 class ActBody(msgspec.Struct):
@@ -125,7 +138,8 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
 
     async def take_count(request: web.Request) -> web.Response:
         body = await _read(request, CountBody)
-        return await _answer(queue_orders.count(body.action, body.filter, body.picked))
+        user = VISITOR.get().name
+        return await _answer(queue_orders.count(body.action, body.filter, body.picked, user, all_=body.all))
 
     async def take_act(request: web.Request) -> web.Response:
         body = await _read(request, ActBody)
@@ -150,6 +164,7 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
                 web.post(f"{base}call/{{method:{'|'.join(CALLS)}}}", take_call),
                 web.post(f"{base}order", partial(_take_short_order, live, DrainOrder)),
                 web.post(f"{base}sender", partial(_take_short_order, live, SenderOrder)),
+                web.post(f"{base}stop", partial(_take_stop, live)),
                 web.post(f"{base}count", take_count),
                 web.post(f"{base}act", take_act),
             ]
@@ -159,7 +174,7 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
 
 async def _send_content(live: LivePage, request: web.Request) -> web.Response:
     visitor = VISITOR.get()
-    if not (visitor.may_change and visitor.is_mail_reader):
+    if not visitor.may_read_mail:
         needed = (
             "a login in console.operators and console.mail_readers" if visitor.name else "the right to make changes"
         )
@@ -168,13 +183,25 @@ async def _send_content(live: LivePage, request: web.Request) -> web.Response:
     queue_id = request.query.get("id", "")
     # Event web.read: A user of the console has `asked` a node for the content of a message.
     log.info("web.read", user=visitor.name, asked=node, queue_id=queue_id)
-    return await _answer(live.nodes.ask_one(node, lambda client: build_preview(read_content(client, queue_id))))
+    nodes = live.nodes.act_for(visitor.name)
+    return await _answer(nodes.ask_one(node, lambda client: build_preview(read_content(client, queue_id))))
 
 
 async def _make_call(live: LivePage, method: str, fields: Json, node: str) -> Json:
+    _log_order(method, fields, node)
+    return await pass_call(live, method, fields, node, VISITOR.get().name)
+
+
+async def _take_stop(live: LivePage, request: web.Request) -> web.Response:
+    body = await _read(request, StopBody)
+    fields: Json = {"name": body.name, "reason": body.reason, "dry_run": body.dry_run}
+    _log_order(f"{body.order.title()}Sender", fields, "")
+    return await _answer(order_sender(live, body.order, pb.SenderOrder(**fields), VISITOR.get().name))
+
+
+def _log_order(method: str, fields: Json, node: str) -> None:
     # Event web.order: The console has passed the admin call of a button on to the nodes.
     log.info("web.order", user=VISITOR.get().name, order=method, asked=node, request=fields)
-    return await pass_call(live, method, fields, node)
 
 
 async def _take_short_order(live: LivePage, kind: type[DrainOrder | SenderOrder], request: web.Request) -> web.Response:
@@ -207,6 +234,7 @@ async def _stream_pages(live: LivePage, gate: Gate, request: web.Request) -> web
             page = live.page | {
                 "user": visitor.name,
                 "read_only": not visitor.may_change,
+                "may_read_mail": visitor.may_read_mail,
                 "is_sandbox": live.is_sandbox,
             }
             await stream.write(b"data: %b\n\n" % msgspec.json.encode(page))

@@ -1998,7 +1998,7 @@ Global___GetQueueRequest: _TypeAlias = GetQueueRequest  # noqa: Y015
 
 @_typing.final
 class Selection(_message.Message):
-    """Selects deliveries: one that matches any value of each field that is set."""
+    """Selects the recipients that match any value of each field that is set, and the deliveries that have one of them."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2011,10 +2011,16 @@ class Selection(_message.Message):
     YOUNGER_S_FIELD_NUMBER: _builtins.int
     RECIPIENTS_FIELD_NUMBER: _builtins.int
     MESSAGE_IDS_FIELD_NUMBER: _builtins.int
+    LOGINS_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    DELIVERIES_FIELD_NUMBER: _builtins.int
     older_s: _builtins.float
     """received at least so long ago; 0: any"""
     younger_s: _builtins.float
     """received at most so long ago; 0: any"""
+    hold: _builtins.str
+    """such as operator, sink, stop, limit, stop:NAME, limit:NAME; a release ends this hold"""
     @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of this node, or the origin that names a message in the whole cluster"""
@@ -2041,6 +2047,20 @@ class Selection(_message.Message):
     def message_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the Message-ID field, with or without <>"""
 
+    @_builtins.property
+    def logins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Release 0.12.0 ignores the following fields. See `is_exact` in the responses.
+        of whoever has submitted the mail; case and +tags are ignored
+        """
+
+    @_builtins.property
+    def clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IP addresses or networks"""
+
+    @_builtins.property
+    def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeliveryId]:
+        """in place of `queue_ids`"""
+
     def __init__(
         self,
         *,
@@ -2053,14 +2073,40 @@ class Selection(_message.Message):
         younger_s: _builtins.float = ...,
         recipients: _abc.Iterable[_builtins.str] | None = ...,
         message_ids: _abc.Iterable[_builtins.str] | None = ...,
+        logins: _abc.Iterable[_builtins.str] | None = ...,
+        clients: _abc.Iterable[_builtins.str] | None = ...,
+        hold: _builtins.str = ...,
+        deliveries: _abc.Iterable[Global___DeliveryId] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_ids", b"class_ids", "domains", b"domains", "message_ids", b"message_ids", "older_s", b"older_s", "queue_ids", b"queue_ids", "recipients", b"recipients", "senders", b"senders", "states", b"states", "younger_s", b"younger_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["class_ids", b"class_ids", "clients", b"clients", "deliveries", b"deliveries", "domains", b"domains", "hold", b"hold", "logins", b"logins", "message_ids", b"message_ids", "older_s", b"older_s", "queue_ids", b"queue_ids", "recipients", b"recipients", "senders", b"senders", "states", b"states", "younger_s", b"younger_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Selection: _TypeAlias = Selection  # noqa: Y015
+
+@_typing.final
+class DeliveryId(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
+    queue_id: _builtins.str
+    copy: _builtins.int
+    def __init__(
+        self,
+        *,
+        queue_id: _builtins.str = ...,
+        copy: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "queue_id", b"queue_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeliveryId: _TypeAlias = DeliveryId  # noqa: Y015
 
 @_typing.final
 class QueuedDelivery(_message.Message):
@@ -2083,6 +2129,7 @@ class QueuedDelivery(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     RECIPIENT_COUNT_FIELD_NUMBER: _builtins.int
+    UNSELECTED_COUNT_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     ABOUT_FIELD_NUMBER: _builtins.int
     BLOCKED_FIELD_NUMBER: _builtins.int
@@ -2108,6 +2155,8 @@ class QueuedDelivery(_message.Message):
     """why it waits"""
     recipient_count: _builtins.int
     """also of those that are not named"""
+    unselected_count: _builtins.int
+    """the recipients that the request does not select; they come last"""
     priority: _builtins.str
     """high, normal or low"""
     about: _builtins.str
@@ -2140,6 +2189,7 @@ class QueuedDelivery(_message.Message):
         stage: _builtins.str = ...,
         reason: _builtins.str = ...,
         recipient_count: _builtins.int = ...,
+        unselected_count: _builtins.int = ...,
         priority: _builtins.str = ...,
         about: _builtins.str = ...,
         blocked: _builtins.bool = ...,
@@ -2147,7 +2197,7 @@ class QueuedDelivery(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace", "unselected_count", b"unselected_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2204,6 +2254,7 @@ class GetQueueResponse(_message.Message):
     TAKEN_OVER_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
     held: _builtins.int
     relayed: _builtins.int
     failed: _builtins.int
@@ -2215,6 +2266,8 @@ class GetQueueResponse(_message.Message):
     after_copy: _builtins.int
     moved: _builtins.int
     """of messages that another node took over, or that were exported; not in relayed, failed, expired"""
+    is_exact: _builtins.bool
+    """the node knows all fields of Selection; false at release 0.12.0"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -2248,10 +2301,11 @@ class GetQueueResponse(_message.Message):
         taken_over: _abc.Iterable[Global___Takeover] | None = ...,
         restored: Global___RestoredMail | None = ...,
         moved: _builtins.int = ...,
+        is_exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restored", b"restored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "bytes_stored", b"bytes_stored", "classes", b"classes", "corrupt", b"corrupt", "damaged", b"damaged", "deliveries", b"deliveries", "expired", b"expired", "failed", b"failed", "held", b"held", "moved", b"moved", "relayed", b"relayed", "restored", b"restored", "taken_over", b"taken_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "bytes_stored", b"bytes_stored", "classes", b"classes", "corrupt", b"corrupt", "damaged", b"damaged", "deliveries", b"deliveries", "expired", b"expired", "failed", b"failed", "held", b"held", "is_exact", b"is_exact", "moved", b"moved", "relayed", b"relayed", "restored", b"restored", "taken_over", b"taken_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2551,6 +2605,8 @@ class ChangeQueueRequest(_message.Message):
     AFTER_COPY_FIELD_NUMBER: _builtins.int
     COUNT_ONLY_FIELD_NUMBER: _builtins.int
     UNANSWERED_FIELD_NUMBER: _builtins.int
+    LISTS_PLAN_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """hold, release, retry, bounce, remove, move"""
     all: _builtins.bool
@@ -2570,8 +2626,14 @@ class ChangeQueueRequest(_message.Message):
     """of a dry run: `queue_ids` may stay empty, so that all of a large queue is counted at once"""
     unanswered: _builtins.bool
     """of a retry: also end the attempts that a smart host leaves unanswered; such mail may arrive twice"""
+    lists_plan: _builtins.bool
+    """of a dry run: fill `planned` and `examples`"""
     @_builtins.property
     def selection(self) -> Global___Selection: ...
+    @_builtins.property
+    def plan(self) -> Global___PlannedMail:
+        """change only these recipients"""
+
     def __init__(
         self,
         *,
@@ -2586,14 +2648,80 @@ class ChangeQueueRequest(_message.Message):
         after_copy: _builtins.int = ...,
         count_only: _builtins.bool = ...,
         unanswered: _builtins.bool = ...,
+        lists_plan: _builtins.bool = ...,
+        plan: Global___PlannedMail | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["selection", b"selection"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["plan", b"plan", "selection", b"selection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after_copy", b"after_copy", "after_id", b"after_id", "all", b"all", "count_only", b"count_only", "dry_run", b"dry_run", "reason", b"reason", "selection", b"selection", "to_class", b"to_class", "to_node", b"to_node", "unanswered", b"unanswered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "after_copy", b"after_copy", "after_id", b"after_id", "all", b"all", "count_only", b"count_only", "dry_run", b"dry_run", "lists_plan", b"lists_plan", "plan", b"plan", "reason", b"reason", "selection", b"selection", "to_class", b"to_class", "to_node", b"to_node", "unanswered", b"unanswered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeQueueRequest: _TypeAlias = ChangeQueueRequest  # noqa: Y015
+
+@_typing.final
+class PlannedMail(_message.Message):
+    """A batch of what a dry run has found."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELIVERIES_FIELD_NUMBER: _builtins.int
+    IS_ALL_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    is_all: _builtins.bool
+    """the plan is for all mail, so none is sent while a hold, bounce or removal goes on"""
+    has_more: _builtins.bool
+    """further batches follow"""
+    @_builtins.property
+    def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedDelivery]:
+        """of at most 500 messages"""
+
+    def __init__(
+        self,
+        *,
+        deliveries: _abc.Iterable[Global___PlannedDelivery] | None = ...,
+        is_all: _builtins.bool = ...,
+        has_more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "has_more", b"has_more", "is_all", b"is_all"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedMail: _TypeAlias = PlannedMail  # noqa: Y015
+
+@_typing.final
+class PlannedDelivery(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    RECIPIENTS_FIELD_NUMBER: _builtins.int
+    COPY_FIELD_NUMBER: _builtins.int
+    LAST_COPY_FIELD_NUMBER: _builtins.int
+    queue_id: _builtins.str
+    copy: _builtins.int
+    last_copy: _builtins.int
+    """of the message; the recipients are also looked for in deliveries that are split off later"""
+    @_builtins.property
+    def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """a digest of each selected address; none if the delivery is damaged"""
+
+    def __init__(
+        self,
+        *,
+        queue_id: _builtins.str = ...,
+        recipients: _abc.Iterable[_builtins.int] | None = ...,
+        copy: _builtins.int = ...,
+        last_copy: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy", b"copy", "last_copy", b"last_copy", "queue_id", b"queue_id", "recipients", b"recipients"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlannedDelivery: _TypeAlias = PlannedDelivery  # noqa: Y015
 
 @_typing.final
 class ChangeQueueResponse(_message.Message):
@@ -2610,6 +2738,9 @@ class ChangeQueueResponse(_message.Message):
     OTHER_ROUTE_FIELD_NUMBER: _builtins.int
     OTHER_RECIPIENTS_FIELD_NUMBER: _builtins.int
     STILL_HELD_FIELD_NUMBER: _builtins.int
+    IS_EXACT_FIELD_NUMBER: _builtins.int
+    PLANNED_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     changed: _builtins.int
     under_way: _builtins.int
@@ -2624,12 +2755,22 @@ class ChangeQueueResponse(_message.Message):
     other_route: _builtins.int
     """not moved: the other node would have given them another route"""
     other_recipients: _builtins.int
-    """recipients that the selection does not name, but that share a changed delivery"""
+    """not selected, so they are split off from the changed deliveries and stay as they were"""
     still_held: _builtins.int
     """changed: one hold was released, but they have another"""
+    is_exact: _builtins.bool
+    """false at release 0.12.0, which changes `other_recipients` too, and knows no plans"""
     @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of what was changed"""
+
+    @_builtins.property
+    def planned(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedDelivery]:
+        """what would change"""
+
+    @_builtins.property
+    def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the first addresses of `planned`"""
 
     def __init__(
         self,
@@ -2645,10 +2786,13 @@ class ChangeQueueResponse(_message.Message):
         other_route: _builtins.int = ...,
         other_recipients: _builtins.int = ...,
         still_held: _builtins.int = ...,
+        is_exact: _builtins.bool = ...,
+        planned: _abc.Iterable[Global___PlannedDelivery] | None = ...,
+        examples: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "queue_ids", b"queue_ids", "still_held", b"still_held", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "examples", b"examples", "is_exact", b"is_exact", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "planned", b"planned", "queue_ids", b"queue_ids", "still_held", b"still_held", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,97 +9,66 @@ const dialog = document.getElementById("dialog");
 let asked = null; // identifies the open question, so that a late answer to an earlier one is ignored
 
 export const QUEUE_ACTIONS = {
-  retry: { done: "due now", effect: "It is attempted now instead of at its next retry." },
-  hold: { done: "held", effect: "It is not attempted until you release it." },
-  release: { done: "released", effect: "It is attempted now." },
-  bounce: { done: "bounced", effect: "Its senders get a bounce with your reason. There is no undo.", danger: true },
-  remove: { done: "removed", effect: "It is deleted, and nobody is told. There is no undo.", danger: true },
+  retry: { effect: "It is attempted now instead of at its next retry." },
+  hold: { effect: "It is not attempted until you release it." },
+  release: { effect: "It is attempted now, unless it has another hold." },
+  bounce: { effect: "Its senders get a bounce with your reason. There is no undo.", danger: true },
+  remove: { effect: "It is deleted, and nobody is told. There is no undo.", danger: true },
 };
 
-const SENDER_ORDERS = {
-  stop: {
-    method: "StopSender",
-    question: name => `Stop ${name} on all nodes?`, done: name => `${name} is stopped`, fate: "held",
-    effect: "Later mail of this sender is held too, until you resume the sender.",
-  },
-  resume: {
-    method: "ResumeSender",
-    question: name => `Resume ${name} on all nodes?`, done: name => `${name} may send again`, fate: "released",
-    effect: "The stop ends, so mail that arrives before you confirm is released too.",
-  },
-  release: {
-    method: "ReleaseSenderMail",
-    question: name => `Release the mail of ${name}?`, done: name => `The mail of ${name} is released`, fate: "released",
-    effect: "All mail that the limit has held by the time you confirm is sent. The limit stays in effect.",
-  },
+const SENDER_EFFECTS = {
+  stop: "Later mail of this sender is held too, until you resume the sender.",
+  resume: "The stop ends, so mail that arrives before you confirm is released too.",
 };
 
 const deliveries = value => count(value, "delivery", "deliveries");
 
-/** Change the queued mail that matches `filter`. If `picked` is given, only the queue ids in it, by node name. */
-export function changeQueue(action, filter, picked, onDone = () => {}) {
-  const { done, effect, danger } = QUEUE_ACTIONS[action];
+/**
+ * Change queued mail. `selection` has a `filter`, and may have the `picked` deliveries by node name.
+ * An empty filter selects nothing, unless `all` is set.
+ */
+export function changeQueue(action, selection, onDone = () => {}) {
+  const { effect, danger } = QUEUE_ACTIONS[action];
   const verb = sentence(action);
   ask("Counting …", async () => {
-    const counted = await post("count", { action, filter, picked });
-    const unfit = counted.unfit > 0 && h("p.dim", `Left out because of their state: ${deliveries(counted.unfit)}.`);
-    const missing = showMissing("Mail on these nodes is not counted, and will not be changed.", counted.missing);
-    const others = counted.other_recipients > 0 && notice("warn",
-      `This includes ${count(counted.other_recipients, "recipient")} that the filter does not name, `,
-      "because a delivery is changed with all its recipients.");
-    if (!counted.total) return { question: `There is nothing to ${action}`, content: [unfit, missing] };
+    const plan = await post("count", { action, ...selection });
+    const missing = showMissing("Mail on these nodes is not counted, and will not be changed.", plan.missing);
+    if (!plan.total) return { question: `There is nothing to ${action}`, content: [showNotes(plan), missing] };
     return {
-      question: `${verb} ${deliveries(counted.total)}?`,
-      content: [h("p", describeScope(filter, picked), " ", effect), showCounts(counted), others, unfit, missing,
+      question: `${verb} ${deliveries(plan.total)}?`,
+      content: [h("p", describeScope(selection), " ", effect), showRecipients(plan), showCounts(plan),
+        plan.still_held > 0 && h("p", h("b", `${plan.summary}.`)), showNotes(plan), missing,
         h("p.dim", "Mail that arrives after this count is not affected.")],
-      verb: `${verb} ${number(counted.total)}`,
+      verb: `${verb} ${number(plan.total)}`,
       danger,
       asksReason: true,
       async act(reason) {
-        const changed = await post("act", { ticket: counted.ticket, reason });
-        const left = counted.total - changed.total;
-        onDone();
+        const change = await post("act", { ticket: plan.ticket, reason });
+        if (change.verdict === "done") onDone();
         return {
-          question: `${deliveries(changed.total)} ${done}`,
-          content: [
-            showCounts(changed),
-            left > 0 && notice("warn", `Not changed: ${deliveries(left)}. `,
-              changed.under_way > 0 && `${number(changed.under_way)} being sent right now; try again. `,
-              !changed.missing.length && left > changed.under_way && "The mail has left or changed since the count."),
-            showMissing("These nodes did not confirm the change.", changed.missing),
-          ],
+          question: change.heading,
+          content: [showCounts(change), showNotes(change),
+            showMissing("These nodes did not confirm the change.", change.missing)],
         };
       },
     };
   });
 }
 
-/** Give an order of SENDER_ORDERS about a sender, on all relays. */
-export function changeSender(order, sender) {
-  const { method, question, done, fate, effect } = SENDER_ORDERS[order];
-  const give = async fields => {
-    const { answers, missing } = await call(method, { name: sender, ...fields });
-    const results = Object.values(answers);
-    const total = results.reduce((sum, result) => sum + result.deliveries, 0);
-    return { name: results[0]?.name ?? sender, deliveries: total, missing };
-  };
-  const showUnreached = ({ missing }) => showMissing("The mail on these nodes is not counted.", missing);
+/** Stop or resume a sender on all nodes. `order` is "stop" or "resume". */
+export function changeSender(order, name) {
+  const verb = sentence(order);
   ask("Counting …", async () => {
-    const counted = await give({ dry_run: true });
+    const plan = await post("stop", { order, name, dry_run: true });
+    if (order === "resume" && !plan.changed) return { question: prose(plan.summary), content: showNotes(plan) };
     return {
-      question: question(counted.name),
-      content: [
-        h("p", h("b", `${deliveries(counted.deliveries)} would be ${fate} now. `), effect),
-        showUnreached(counted),
-      ],
-      verb: sentence(order),
+      question: `${verb} ${plan.name} on all nodes?`,
+      content: [h("p", h("b", prose(`${sentence(plan.summary)}. `)), SENDER_EFFECTS[order]), showNotes(plan)],
+      verb,
       asksReason: true,
       async act(reason) {
-        const changed = await give({ reason });
-        return {
-          question: done(changed.name),
-          content: [h("p", `${deliveries(changed.deliveries)} ${fate}.`), showUnreached(changed)],
-        };
+        const change = await post("stop", { order, name, reason });
+        return { question: prose(change.heading), content: showNotes(change) };
       },
     };
   });
@@ -198,13 +167,23 @@ function showStep({ question, content, verb, danger, asksReason, isWaiting }, on
   document.getElementById("close").focus(); // a second Enter must not confirm what nobody has read
 }
 
-function describeScope(filter, picked) {
-  const words = { from: "from", to: "to", state: "in the state", node: "on", class: "of the route" };
+function describeScope({ filter, picked }) {
+  const words = {
+    id: "of the message", from: "from", to: "to", login: "of the login", client: "of the client", state: "in the state",
+    hold: "with the hold", node: "on", class: "of the route",
+  };
   const conditions = Object.entries(filter).map(
     ([name, value]) => (name === "older" ? `older than ${duration(value)}` : `${words[name]} ${value}`));
   const scope = picked ? "The mail that you selected" : `All queued mail ${conditions.join(", ")}`;
   return h("b", `${scope.trim()}.`);
 }
+
+function showRecipients({ examples, recipients }) {
+  const more = recipients - examples.length;
+  return examples.length > 0 && h("p", `To ${examples.join(", ")}`, more > 0 && ` and ${number(more)} more`, ".");
+}
+
+const showNotes = ({ notes }) => notes.map(note => notice("warn", prose(`${note}.`)));
 
 function showCounts({ nodes }) {
   return nodes.length > 0 && table(nodes, node => node.name,

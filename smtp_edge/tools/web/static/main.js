@@ -6,7 +6,9 @@
 //   load(query)            optional: fetches `data`, whose `missing` lists the nodes that did not answer,
 //                          and whose `gaps` lists the history that is lost
 //   refreshSeconds(query)  optional: how often `load` is repeated; 0 means never
-// `cluster` is the latest state that the server has sent. `memory` is the view's own, until the address changes.
+//   pageKey                optional: the parameter of the query that only turns the page
+// `cluster` is the latest state that the server has sent. `memory` is the view's own, until the address changes
+// in more than its page.
 
 import { SILENT, address, go } from "./api.js";
 import { h, render } from "./dom.js";
@@ -47,6 +49,7 @@ function open() {
   visit = { name: VIEWS.has(name) ? name : "overview", memory: {}, loads: 0 };
   visit.view = VIEWS.get(visit.name);
   visit.query = Object.fromEntries(new URLSearchParams(queryText));
+  if (before && omitPage(before) === omitPage(visit)) visit.memory = before.memory;
   visit.refreshSeconds = visit.view.refreshSeconds?.(visit.query) ?? 0;
   endPause();
   load();
@@ -56,6 +59,8 @@ function open() {
     scrollTo(0, 0);
   }
 }
+
+const omitPage = ({ name, view, query }) => address(name, { ...query, [view.pageKey]: "" });
 
 /** Load the data of the open view. An answer is dropped if a later request has been made meanwhile. */
 async function load() {

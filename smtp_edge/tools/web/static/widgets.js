@@ -107,10 +107,14 @@ export function table(rows, keyOf, columns, none = "") {
 export function filters(view, submit, ...fields) {
   const onsubmit = event => {
     event.preventDefault();
-    go(view, Object.fromEntries([...new FormData(event.target)].map(([name, value]) => [name, value.trim()])));
+    go(view, readForm(event.target));
   };
   return h("form.filters", { onsubmit }, fields, h("button.primary", submit));
 }
+
+/** Return the fields of a form that are not empty, by their names. */
+export const readForm = form => Object.fromEntries(
+  [...new FormData(form)].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value));
 
 export function textField(query, name, title, placeholder, classes) {
   const attributes = { name, placeholder, value: query[name], autocomplete: "off", spellcheck: "false" };

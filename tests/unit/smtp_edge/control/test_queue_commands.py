@@ -178,12 +178,23 @@ async def test_a_dry_run_counts_and_changes_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("selection", [Selection(domains=("x.test",)), Selection(recipients=("a@x.test", "b@x.test"))])
-async def test_recipients_that_share_a_selected_delivery_are_counted(tmp_path: Path, selection: Selection) -> None:
+async def test_recipients_that_share_a_selected_delivery_stay(tmp_path: Path, selection: Selection) -> None:
     async with Bench(tmp_path, Nowhere()) as bench:
         await bench.store.put(build_new(addresses=("a@x.test", "b@x.test", "c@y.test")), claim=False)
         counted = await order(bench, OrderAction.REMOVE, selection, dry_run=True)
-        assert (len(counted.changed), counted.other_recipients) == (1, 1)
-        assert await order(bench, OrderAction.REMOVE, selection) == counted
+        assert (counted.planned[0][1], counted.other_recipients) == (["a@x.test", "b@x.test"], 1)
+        assert await order(bench, OrderAction.REMOVE, selection) == replace(counted, planned=())
+        (left,) = await bench.store.list()
+        assert [recipient.address for recipient in left.delivery.recipients] == ["c@y.test"]
+
+
+async def test_a_delivery_that_a_peer_may_have_is_not_divided(tmp_path: Path) -> None:
+    async with Bench(tmp_path, Nowhere()) as bench:
+        (claim,) = (await bench.store.put(build_new(addresses=("a@x.test", "c@y.test")))).claims
+        later = (datetime.now(UTC) - AT).total_seconds() / 60 + 60
+        await bench.store.settle([build_deferral(claim, later, in_doubt_hop=f"peer:{PEER}")])
+        done = await order(bench, OrderAction.REMOVE, Selection(domains=("x.test",)))
+        assert (done.changed, done.under_way) == ((), 1)
 
 
 async def test_an_order_is_one_line_of_the_log_with_who_asked(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ export function show({ data }) {
       tile("Accepted", number(total.accepted), `messages, ${size(total.accepted_bytes)}`, mail("")),
       tile("Delivered", number(total.delivered),
         data.delay_s === null ? "recipients" : `95% within ${bound(data.delay_s)}`, mail("delivered")),
-      tile("Deferred", number(total.deferred), "times, to a later retry", address("queue", { state: "deferred" })),
+      tile("Deferred", number(total.deferred), "times, to a later retry"),
       tile("Bounced", number(total.bounced), "recipients", mail("bounced")),
       total.bounced_later + total.complaints > 0 &&
         tile("Bounced later", number(total.bounced_later), `and ${count(total.complaints, "complaint")}`, mail("bounced-later")),

@@ -34,7 +34,7 @@ export function show({ cluster, query, data, memory }) {
   return [
     showEnvelope(cluster, message),
     data.waits.map(why => h("div", { key: why.queue_id }, showWait(cluster, why))),
-    data.waits.length > 0 && showContent(data.waits[0], memory),
+    cluster.may_read_mail && data.waits.length > 0 && showContent(data.waits[0], memory),
     showOutcomes(message),
     card("Timeline", describePath(message), h("ol.timeline", message.timeline.map(showEvent))),
   ];
@@ -62,8 +62,8 @@ function showWait(cluster, why) {
   const waiting = why.deliveries.filter(({ delivery }) => !FINAL_STATES.includes(delivery.state));
   const isHeld = waiting.map(({ delivery }) => delivery.state === "held");
   const actions = [isHeld.includes(false) && ["retry", "hold"], isHeld.includes(true) && "release", "bounce", "remove"];
-  const picked = { [why.node_name]: [why.queue_id] };
-  const act = action => action && button(sentence(action), () => changeQueue(action, {}, picked), { key: action });
+  const filter = { id: why.queue_id, node: why.node_name };
+  const act = action => action && button(sentence(action), () => changeQueue(action, { filter }), { key: action });
   return card(`Why it waits at ${why.node_name}`, !cluster.read_only && actions.flat().map(act),
     waiting.map(({ delivery, answer, next, needs }) => h("div.wait", { key: delivery.copy },
       facts([

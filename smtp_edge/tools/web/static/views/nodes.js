@@ -37,7 +37,7 @@ const showHeld = relay => link(number(relay.held), "queue", { node: relay.name, 
 function showWaiting(relay) {
   if (!relay.asked) return [number(relay.waiting), detail("when last heard")];
   return [
-    link(number(relay.waiting), "queue", { node: relay.name }),
+    link(number(relay.waiting), "queue", { node: relay.name, state: "waiting" }),
     detail(relay.waiting > 0 && `oldest ${duration(relay.oldest_s)}`),
   ];
 }

@@ -48,7 +48,7 @@ function showTotals({ totals }) {
   return h("div.tiles",
     tile("Accepted", `${number(totals.clients_mps)}/s`, "from clients"),
     tile("Delivered", `${number(totals.delivered_mps)}/s`, `${number(totals.failed_mps)} failed attempts/s`),
-    tile("Waiting", number(totals.waiting), oldest, address("queue")),
+    tile("Waiting", number(totals.waiting), oldest, address("queue", { state: "waiting" })),
     tile("Held", number(totals.held), "until released", address("queue", { state: "held" })),
     tile("Nodes", `${totals.relays_in_use} of ${totals.relays}`, "accept mail", address("nodes")),
     totals.hosts > 0 &&

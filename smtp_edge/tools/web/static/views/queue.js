@@ -1,20 +1,23 @@
 // The waiting mail of all relays, page by page, and the buttons that change it.
 
-import { address, get, redraw, refresh } from "../api.js";
+import { address, get, go, redraw, refresh } from "../api.js";
 import { QUEUE_ACTIONS, changeQueue } from "../dialogs.js";
 import { h } from "../dom.js";
 import { count, duration, nameRoute, number, secondsUntil, sentence } from "../format.js";
 import {
-  button, card, choiceField, deliveryBadge, detail, envelope, filters, link, meter, notice, table, tabs, textField,
+  button, card, choiceField, deliveryBadge, detail, envelope, filters, link, meter, notice, readForm, table, tabs,
+  textField,
 } from "../widgets.js";
 
 export const title = "Queue";
 export const refreshSeconds = query => (query.by ? 0 : 4); // counting by age makes a node read its whole queue
+export const pageKey = "after";
 export const load = query => (query.by ? get("shape", { by: query.by }) : get("queue", query));
 
-const FILTERS = ["from", "to", "state", "older", "node", "class"];
+const FILTERS = ["from", "to", "login", "client", "state", "hold", "older", "node", "class"];
 const GROUPS = { recipient: "Recipient domain", sender: "Sender domain", class: "Route" };
-const STATES = [["", "Any"], ["deferred", "Deferred"], ["held", "Held"], ["due", "Due"]];
+const STATES = [["", "Any"], ["waiting", "Waiting"], ["deferred", "Deferred"], ["due", "Due"], ["held", "Held"]];
+const HOLDS = [["", "Any"], ["operator", "An operator"], ["stop", "A stop"], ["limit", "A limit"], ["sink", "A sink"]];
 const AGES = [["", "Any"], ["300", "5 minutes"], ["3600", "1 hour"], ["14400", "4 hours"], ["86400", "1 day"]];
 
 export function show(context) {
@@ -31,25 +34,27 @@ function showList({ cluster, query, data, memory }) {
   const filter = Object.fromEntries(FILTERS.filter(name => query[name]).map(name => [name, query[name]]));
   const isFiltered = Object.keys(filter).length > 0;
   memory.picks ??= new Map();
-  const { picks } = memory;
   const choices = values => [["", "Any"], ...values.map(value => [value, nameRoute(value)])];
   const totals = `${number(cluster.totals.waiting)} waiting and ${number(cluster.totals.held)} held in the cluster`;
   return [
-    filters("queue", "Filter",
+    h("div", { oninput: event => noteTyping(memory, event.target.form) }, filters("queue", "Filter",
       textField(query, "from", "Sender", "address or domain", "wide"),
       textField(query, "to", "Recipient", "address or domain", "wide"),
+      textField(query, "login", "Login", "user"),
+      textField(query, "client", "Client", "IP address"),
       choiceField(query, "state", "State", STATES),
+      choiceField(query, "hold", "Held by", HOLDS),
       choiceField(query, "older", "Older than", AGES),
       choiceField(query, "node", "Node", choices(cluster.relays.filter(item => item.listed).map(item => item.name))),
-      choiceField(query, "class", "Route", choices(cluster.classes))),
+      choiceField(query, "class", "Route", choices(cluster.classes)))),
     data?.damaged.map(item => notice("bad", `${item.queue_id} on ${item.node} is damaged: ${item.reason}. `,
       link("What to do", "message", { id: item.queue_id }))),
     data && card(isFiltered ? "Matching mail" : "All queued mail",
-      !cluster.read_only && (data.rows.length > 0 || picks.size > 0) && showActions(filter, isFiltered, picks),
-      table(data.rows, row => `${row.node} ${row.queue_id} ${row.copy}`, [
-        !cluster.read_only && [showPick(data.rows, picks, "Select this page"),
-          row => showPick([row], picks, `Select the message to ${row.recipients[0]}`), "pick tight"],
-        ["To", row => envelope(row.queue_id, row), "address"],
+      !cluster.read_only && (data.rows.length > 0 || memory.picks.size > 0) && showActions(filter, memory),
+      table(data.rows, keyOf, [
+        !cluster.read_only && [showPick(data.rows, memory, "Select this page"),
+          row => showPick([row], memory, `Select the message to ${row.recipients[0]}`), "pick tight"],
+        ["To", showRecipients, "address"],
         ["State", row => [deliveryBadge(row), detail(describeNext(row))], "tight"],
         ["Why it waits", showReason, "text"],
         ["Node", row => row.node, "tight"],
@@ -58,6 +63,22 @@ function showList({ cluster, query, data, memory }) {
       h("footer", h("span", totals), query.after && link("First page", "queue", filter),
         data.after && link("Next page", "queue", { ...filter, after: data.after }))),
   ];
+}
+
+const keyOf = row => `${row.node} ${row.queue_id} ${row.copy}`;
+
+/** Remember a filter that is typed but not submitted, so that no button ignores it. */
+function noteTyping(memory, form) {
+  memory.form = form;
+  memory.isAll = false;
+  redraw();
+}
+
+/** Show the recipients that the filter selects. An action leaves the others alone. */
+function showRecipients(row) {
+  const others = row.unselected_count;
+  return [envelope(row.queue_id, { ...row, recipient_count: row.recipient_count - others }),
+    detail(others > 0 && `not selected: ${count(others, "other recipient")}`)];
 }
 
 function showReason({ state, cause, reason, last_reply: reply, about, attempts, blocked }) {
@@ -76,32 +97,44 @@ function describeNext({ state, next_attempt_at: at, blocked, cause }) {
   return cause ? `retry when a host recovers, or in ${wait}` : `retry in ${wait}`;
 }
 
-/** Show a box that selects `rows`. `picks` holds the selected rows by node and queue id, so a refresh keeps them. */
-function showPick(rows, picks, label) {
-  const key = row => `${row.node} ${row.queue_id}`;
+/** Show a box that selects `rows`. `memory.picks` holds the ticked deliveries, so a refresh or a new page keeps them. */
+function showPick(rows, memory, label) {
+  const { picks, isAll } = memory;
   const onchange = event => {
-    for (const row of rows) event.target.checked ? picks.set(key(row), row) : picks.delete(key(row));
+    for (const row of rows) event.target.checked ? picks.set(keyOf(row), row) : picks.delete(keyOf(row));
     redraw();
   };
-  const checked = rows.every(row => picks.has(key(row)));
-  return h("input", { type: "checkbox", "aria-label": label, checked, onchange });
+  const checked = isAll || rows.every(row => picks.has(keyOf(row)));
+  return h("input", { type: "checkbox", "aria-label": label, checked, disabled: isAll, onchange });
 }
 
-function showActions(filter, isFiltered, picks) {
-  const clear = () => {
+/** Show the buttons, each of which names its mail: the ticked deliveries, all that match a filter, or all mail. */
+function showActions(filter, memory) {
+  const { picks } = memory;
+  const select = isAll => {
     picks.clear();
+    memory.isAll = isAll;
     redraw();
   };
-  const act = action => {
+  const clear = () => select(false);
+  const offer = (scope, act) =>
+    Object.keys(QUEUE_ACTIONS).map(action => button(`${sentence(action)} ${scope}`, () => act(action), { key: scope + action }));
+  if (picks.size) {
     const picked = Object.create(null);
-    for (const row of picks.values()) picked[row.node] = [...(picked[row.node] ?? []), row.queue_id];
-    changeQueue(action, filter, picks.size ? picked : null, clear);
-  };
-  return [
-    picks.size > 0 && button("Clear selection", clear),
-    h("span", picks.size ? h("b", `${number(picks.size)} selected:`) : `All ${isFiltered ? "that match" : "mail"}:`),
-    Object.keys(QUEUE_ACTIONS).map(action => button(sentence(action), () => act(action))),
-  ];
+    for (const row of picks.values()) picked[row.node] = [...(picked[row.node] ?? []), `${row.queue_id}.${row.copy}`];
+    return [button("Clear selection", clear),
+      offer(`${number(picks.size)} selected`, action => changeQueue(action, { filter, picked }, clear))];
+  }
+  const typed = memory.form ? readForm(memory.form) : filter;
+  if (Object.keys(typed).length) {
+    return offer("all that match", action => {
+      go("queue", typed);
+      changeQueue(action, { filter: typed });
+    });
+  }
+  if (Object.keys(filter).length) return h("span.dim", "The filter was emptied. Submit it, or tick some mail.");
+  if (!memory.isAll) return [h("span.dim", "Tick mail to change it, or filter it."), button("Select all mail", () => select(true))];
+  return [button("Clear selection", clear), offer("all mail", action => changeQueue(action, { filter, all: true }, clear))];
 }
 
 function showShape(by, { bounds_s: bounds, rows }) {

@@ -61,7 +61,8 @@ function showRemoteHosts(hosts) {
 }
 
 function showRoute(node, route) {
-  const waiting = link(`${number(route.backlog)} waiting at ${node}`, "queue", { node, class: route.class_id });
+  const waiting =
+    link(`${number(route.backlog)} waiting at ${node}`, "queue", { node, class: route.class_id, state: "waiting" });
   const pin = route.pinned_to && badge(`pinned to ${route.pinned_to} for ${duration(route.pinned_s)}`, "warn");
   const capacity = hop => (hop.capacity_proven ? `${number(hop.capacity_mps)}/s` : h("span.dim", "unmeasured"));
   const chosen = route.next_hops.find(hop => hop.verdict === "chosen");

@@ -1,20 +1,15 @@
 // Who sends the most, who is near a limit, and who is stopped.
 
 import { get } from "../api.js";
-import { changeSender } from "../dialogs.js";
+import { changeQueue, changeSender } from "../dialogs.js";
 import { h } from "../dom.js";
-import { number } from "../format.js";
+import { number, sentence } from "../format.js";
 import { badge, button, card, detail, link, meter, moment, table, textField, usage } from "../widgets.js";
 
 export const title = "Senders";
 export const refreshSeconds = () => 5;
+export const load = () => get("senders");
 
-export async function load() {
-  const [senders, day] = await Promise.all([get("senders"), get("day")]);
-  return { ...senders, top: day.senders.slice(0, TOP_MAX), missing: [...senders.missing, ...day.missing] };
-}
-
-const TOP_MAX = 10;
 const ABOVE_LIMIT = { defer: "is deferred", refuse: "is refused", hold: "is held" };
 
 export function show({ cluster, data }) {
@@ -31,14 +26,14 @@ export function show({ cluster, data }) {
   ];
 }
 
-function showSenderLimits(cluster, { uses, stops }) {
+function showSenderLimits(cluster, { uses }) {
   const action = use => [`Mail ${ABOVE_LIMIT[use.action] ?? use.action} `, use.over && badge("limit reached", "bad")];
   return card("Limits of senders", "fullest first", table(uses, use => `${use.name} ${use.limit}`, [
     ["Sender", use => use.name, "name text"],
     ["Limit", use => use.limit],
     ["In use", use => usage(use.used, use.count_max)],
     ["Above the limit", action],
-    !cluster.read_only && ["", use => showOrder(use.name, stops), "number"],
+    !cluster.read_only && ["", use => showOrder(use), "number"],
   ], "No sender's mail counts against a limit."));
 }
 
@@ -47,29 +42,37 @@ function showStops(cluster, { stops }) {
     ["Sender", stop => stop.name, "name text"],
     ["Since", stop => [moment(stop.at_unix_s), detail(`by ${stop.by}`)]],
     ["Reason", stop => stop.reason, "text"],
-    ["Held", stop => link(number(stop.held), "queue", { state: "held" }), "number"],
-    !cluster.read_only && ["", stop => showOrder(stop.name, stops), "number"],
+    ["Held", stop => link(number(stop.held), "queue", { hold: `stop:${stop.name}` }), "number"],
+    !cluster.read_only && ["", stop => [showOrder({ stop: stop.name }), " ",
+      stop.held > 0 && showAction("remove", "stop", stop.name)], "number"],
   ], "No sender is stopped."));
 }
 
 function showAboveLimit(cluster, { above_limit: held }) {
-  const release = name => button("Release", () => changeSender("release", name), { "aria-label": `Release ${name}` });
   return Object.keys(held).length > 0 && card("Held above a limit", "", table(Object.keys(held), name => name, [
     ["Sender", name => name, "name text"],
-    ["Held", name => number(held[name]), "number"],
-    !cluster.read_only && ["", release, "number"],
+    ["Held", name => link(number(held[name]), "queue", { hold: `limit:${name}` }), "number"],
+    !cluster.read_only &&
+      ["", name => [showAction("release", "limit", name), " ", showAction("remove", "limit", name)], "number"],
   ]));
 }
 
-function showTop(cluster, { top, stops }) {
+function showTop(cluster, { top }) {
   return card("Top senders", "last 24 hours", table(top, row => row.name, [
     ["Sender", row => link(row.name, "search", { from: row.name }), "name text"],
     ["Messages", row => meter(row.count / top[0].count, number(row.count))],
-    !cluster.read_only && ["", row => row.name.includes("@") && showOrder(row.name, stops), "number"],
+    !cluster.read_only && ["", row => row.name.includes("@") && showOrder(row), "number"],
   ], "No mail was accepted in the last 24 hours."));
 }
 
-function showOrder(name, stops) {
-  const [order, verb] = stops.some(stop => stop.name === name) ? ["resume", "Resume"] : ["stop", "Stop"];
-  return button(verb, () => changeSender(order, name), { "aria-label": `${verb} ${name}` });
+/** Offer to stop the sender `name`, or to end the `stop` that covers it, which may have another name. */
+function showOrder({ name, stop }) {
+  const [order, sender] = stop ? ["resume", stop] : ["stop", name];
+  return button(sentence(order), () => changeSender(order, sender), { "aria-label": `${sentence(order)} ${sender}` });
+}
+
+/** Offer an action on the mail that a stop or a limit holds under a name. */
+function showAction(action, holder, name) {
+  const act = () => changeQueue(action, { filter: { hold: `${holder}:${name}` } });
+  return button(`${sentence(action)} mail`, act, { "aria-label": `${sentence(action)} mail of ${name}` });
 }

@@ -11,11 +11,9 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from smtp_edge.admin.client.queue_pages import change_queue
 from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.tools.web import orders, queries
+from smtp_edge.tools.web import queries
 from smtp_edge.tools.web.server import STATIC
-from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import Served
 from tests.unit.smtp_edge.cli.mail.queued_mail import put, state
 from tests.unit.smtp_edge.core.queue.builders import build_new
@@ -132,7 +130,7 @@ async def test_only_the_page_itself_may_give_orders(
 
 
 @pytest.mark.parametrize("read_only", [True])
-@pytest.mark.parametrize("path", ["call/DrainNode", "call/StopSender", "order", "sender", "count", "act"])
+@pytest.mark.parametrize("path", ["call/DrainNode", "call/StopSender", "order", "sender", "stop", "count", "act"])
 async def test_a_read_only_console_refuses_every_order(browser: ClientSession, served: Served, path: str) -> None:
     async with browser.post(path, json=DRAIN) as answer:
         assert answer.status == 403
@@ -154,9 +152,9 @@ def test_the_front_end_parses_no_text_as_markup_and_names_no_other_site() -> Non
 async def test_an_act_changes_only_what_was_counted_and_works_once(
     browser: ClientSession, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(orders, "IDS_MAX", 2)
+    monkeypatch.setattr("smtp_edge.admin.client.queue_changes.MESSAGES_MAX", 2)
     counted = [put(served).entry.queue_id for _ in range(3)]
-    count = await ask(browser, "count", {"action": "hold", "filter": {}})
+    count = await ask(browser, "count", {"action": "hold", "filter": {}, "all": True})
     later = put(served).entry.queue_id
     assert (count["total"], state(served, counted[0])) == (3, "queued")
     assert (await ask(browser, "act", {"ticket": count["ticket"]}))["nodes"] == [{"name": "relay-a", "count": 3}]
@@ -165,38 +163,13 @@ async def test_an_act_changes_only_what_was_counted_and_works_once(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("late_age_s", "states", "missing"),
-    [(0, ["held", "held", "queued"], 0), (60, ["queued"] * 3, 1)],
-    ids=["new mail", "mail with an old id, as after a takeover"],
-)
-async def test_a_large_queue_is_counted_from_its_totals_and_later_mail_is_still_left_alone(
-    browser: ClientSession,
-    served: Served,
-    monkeypatch: pytest.MonkeyPatch,
-    late_age_s: int,
-    states: list[str],
-    missing: int,
-) -> None:
-    def put_aged(age_s: int) -> str:
-        new = build_new(queue_id=QueueIds("web").new(datetime.now(UTC) - timedelta(seconds=age_s)))
-        served.run(served.view.store.put(new, claim=False))
-        return new.entry.queue_id
-
-    def change_and_receive(client: Any, request: pb.ChangeQueueRequest) -> pb.ChangeQueueResponse:
-        done = change_queue(client, request)
-        if request.count_only:  # the console may still be waiting for a slow node
-            queue_ids.append(put_aged(late_age_s))
-        return done
-
-    monkeypatch.setattr("smtp_edge.control.queue_commands.PAGE", 1)
-    monkeypatch.setattr(orders, "change_queue", change_and_receive)
-    queue_ids = [put_aged(7200), put_aged(3600)]
-    count = await ask(browser, "count", {"action": "hold", "filter": {}})
-    assert count["total"] == 2
-    done = await ask(browser, "act", {"ticket": count["ticket"]})
-    assert [state(served, queue_id) for queue_id in queue_ids] == states
-    assert (done["total"], len(done["missing"])) == (states.count("held"), missing)
+async def test_later_mail_with_an_old_id_is_left_alone(browser: ClientSession, served: Served) -> None:
+    counted = put(served).entry.queue_id
+    count = await ask(browser, "count", {"action": "hold", "filter": {}, "all": True})
+    taken_over = build_new(queue_id=QueueIds("web").new(datetime.now(UTC) - timedelta(hours=1)))
+    served.run(served.view.store.put(taken_over, claim=False))
+    await ask(browser, "act", {"ticket": count["ticket"]})
+    assert [state(served, queue_id) for queue_id in (counted, taken_over.entry.queue_id)] == ["held", "queued"]
 
 
 @pytest.mark.slow
@@ -212,16 +185,18 @@ async def test_an_act_leaves_the_deliveries_of_a_message_that_the_filter_left_ou
 
 @pytest.mark.slow
 async def test_mail_that_has_left_since_the_count_is_skipped(browser: ClientSession, served: Served) -> None:
-    picked = {"relay-a": [put(served).entry.queue_id]}
+    picked = {"relay-a": [f"{put(served).entry.queue_id}.0"]}
     first, second = [await ask(browser, "count", {"action": "remove", "filter": {}, "picked": picked}) for _ in "12"]
     assert (await ask(browser, "act", {"ticket": first["ticket"]}))["total"] == 1
-    assert (await ask(browser, "act", {"ticket": second["ticket"]}))["total"] == 0
+    done = await ask(browser, "act", {"ticket": second["ticket"]})
+    assert (done["verdict"], done["heading"]) == ("done", "0 deliveries removed")
+    assert done["notes"] == ["1 delivery had left or changed since the count"]
 
 
 async def test_an_empty_selection_never_means_all_mail(browser: ClientSession, served: Served) -> None:
     put(served)
-    assert await ask(browser, "count", {"action": "remove", "filter": {}, "picked": {}}) == "no mail is selected"
-    assert (await ask(browser, "count", {"action": "remove", "filter": {}, "picked": {"relay-a": []}}))["total"] == 0
+    for fields in ({}, {"picked": {}}, {"picked": {"relay-a": []}, "all": True}):
+        assert await ask(browser, "count", {"action": "remove", "filter": {"to": ""}} | fields) == "no mail is selected"
 
 
 @pytest.mark.slow
