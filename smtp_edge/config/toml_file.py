@@ -90,8 +90,14 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _explain_toml(text: str, error: ValueError) -> str:
-    """Return a hint if the line of a TOML error has a typographic character, else an empty string."""
+    """Return a hint if the line of a TOML error repeats a heading or has a typographic character, else ""."""
     place = _PLACE.search(str(error))
     lines = text.split("\n")
-    character = find_typographic(lines[int(place[1]) - 1]) if place and int(place[1]) <= len(lines) else ""
+    if place is None or int(place[1]) > len(lines):
+        return ""
+    *earlier, line = lines[: int(place[1])]
+    headings = [other.partition("#")[0].strip() for other in earlier]
+    if (heading := line.partition("#")[0].strip()) in headings and re.fullmatch(r"\[\w+]", heading):
+        return f"; move its keys into the section {heading} in line {headings.index(heading) + 1}"
+    character = find_typographic(line)
     return f"; the line has {character}, where TOML needs a plain one" if character else ""

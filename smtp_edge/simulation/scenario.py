@@ -201,7 +201,7 @@ class MeshFile(Section):
 
     seed: int = 1
     duration_s: Annotated[float, Meta(gt=0, le=604_800)] = 60.0
-    copies: Annotated[int, Meta(ge=1, le=2)] = 1
+    copies: Literal[1, 2, "auto"] = 1
     copies_takeover: Literal["majority", "alone"] = "majority"
     """The setting `queue.copies_takeover` of node.toml, for all simulated relays."""
     host: tuple[HostSection, ...] = ()
@@ -327,7 +327,7 @@ def build(
     topology: MeshFile, scenario: ScenarioFile | None = None, *, seed: int | None = None, **arguments: Any
 ) -> Mesh:
     """Return a mesh that is ready to run. Raises MeshError if its names do not fit together."""
-    stored = {"copies": topology.copies, "copies_takeover": topology.copies_takeover} if topology.copies > 1 else {}
+    stored = {"copies": topology.copies, "copies_takeover": topology.copies_takeover} if topology.copies != 1 else {}
     mesh = Mesh(seed=topology.seed if seed is None else seed, **stored | arguments)
     try:
         declare(mesh, topology)

@@ -99,7 +99,7 @@ def test_each_message_arrives_once(folder: Path, net: Halves) -> None:
         with smart_hosts(folder, net) as ledgers:
             wait_until(lambda: len(count_arrived(ledgers)) >= 30, LIMIT_S, "the keeper delivers the mail")
             submit(net, relay, range(30, 40))
-            finding = "sends no stored mail until other nodes"
+            finding = "sends no older mail until other nodes"
             wait_until(lambda: finding in smtpmesh(relay, "health").stdout, LIMIT_S, "it notices that it is cut off")
             net.heal()
             wait_until(lambda: len(count_arrived(ledgers)) == 40, LIMIT_S, "all mail arrives")

@@ -126,7 +126,7 @@ def list_choices(annotation: Any) -> list[str]:
     kind = _unwrap(annotation)
     if get_origin(kind) is tuple:
         return list_choices(get_args(kind)[0])
-    return [word for word in get_args(kind) if word] if get_origin(kind) is Literal else []
+    return [str(word) for word in get_args(kind) if word] if get_origin(kind) is Literal else []
 
 
 def describe_bounds(key: Key) -> str:

@@ -12,6 +12,7 @@ from router.explain.reports import TierState
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.query import Status
+from smtp_edge.features.copies.status import CopiesState
 
 PROTO = Path(__file__).resolve().parents[2] / "proto/smtpmesh/admin/v1/admin.proto"
 FIELD = re.compile(r"((?:^  //.*\n)*)^  (?:repeated )?string (\w+) = \d+;(.*(?:\n {3,}//.*)*)", re.MULTILINE)
@@ -30,6 +31,7 @@ VALUES = {
     "Node.state": MemberState,
     "Outage.kind": set(Kind) - {Kind.WATCHED},
     "QueuedDelivery.state": DeliveryState,
+    "SecondCopies.state": CopiesState,
     "Tier.state": TierState,
     "WatchEventsResponse.kind": EventKind,
 }

@@ -38,6 +38,7 @@ async def get_drain(node: Node, _request: pb.GetDrainRequest) -> pb.GetDrainResp
 @changes
 async def drain_node(node: Node, request: pb.DrainNodeRequest, by: str) -> pb.DrainNodeResponse:
     """Start draining this node: refuse new mail, and hand waiting mail to other nodes."""
+    node.copies.is_leaving = request.leaves
     changed = await node.overrides.drain_node(by, until_restart=request.until_restart)
     dependants = node.engine.explanations.list_dependants()
     return pb.DrainNodeResponse(node_name=node.settings.node.name, changed=changed, dependants=dependants)

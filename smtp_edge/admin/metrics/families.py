@@ -61,7 +61,7 @@ def build_families(sample: MetricsSample) -> Iterator[Metric]:
         "smtpmesh_files_unusable", text, sum(finding.cause == Cause.FILE_UNUSABLE for finding in sample.findings)
     )
     yield from _build_overload(sample.pressure, sample.readings)
-    text = "1 while waiting mail may have one copy only, and queue.copies is 2."
+    text = "1 while waiting mail should have a second copy, and may have none."
     yield _gauge("smtpmesh_copies_missing", text, float(sample.copies.wanted and not sample.copies.keeper))
     yield from _build_relay(sample.counters)
     yield from _build_senders(sample.counters)

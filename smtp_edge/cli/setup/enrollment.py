@@ -361,7 +361,15 @@ def leave(context: click.Context, timeout: float, config: Path) -> None:
     from smtp_edge.setup.new_node.system_service import STOP_COMMAND, stop_service
 
     context.invoke(
-        drain_node, name=None, wait=True, timeout=timeout, until_restart=False, config=config, admin=None, as_json=False
+        drain_node,
+        name=None,
+        wait=True,
+        timeout=timeout,
+        until_restart=False,
+        leaves=True,
+        config=config,
+        admin=None,
+        as_json=False,
     )
     if config == SYSTEM_CONFIG and stop_service():
         click.echo(f"The node is empty, and its service is stopped and disabled (`{STOP_COMMAND}`).")

@@ -20,6 +20,7 @@ from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client
 from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table, wrap
+from smtp_edge.features.copies.status import STATE_WORDS
 
 ROOT_SHOWN = 8
 """How many digits of the hash of a node's gossip database are printed. That is enough to see that two hashes differ."""
@@ -111,9 +112,16 @@ def show_nodes(answer: pb.ListNodesResponse, *, wide: bool = False) -> str:
         "in sync", "lag", "rtt", "heard", "waiting", "seen by",
     )  # fmt: skip
     notes = [wrap(f"{node.name}: {note}") for node in answer.nodes if (note := _note(node))]
+    notes += _describe_copies([node for node in answer.nodes if node.node_id not in gone])
     if notes:
         notes.append("")
     return "\n".join([table(head, rows, fit=not wide), "", *notes, f"database {answer.database_root}"])
+
+
+def _describe_copies(nodes: Sequence[pb.Node]) -> list[str]:
+    """Return a line for each group of nodes whose waiting mail has a second copy, or lacks one for the same reason."""
+    groups = {words: [node.name for node in nodes if node.copies == state] for state, words in STATE_WORDS.items()}
+    return [wrap(f"{', '.join(names)}: {words}") for words, names in groups.items() if names]
 
 
 def _build_node_row(node: pb.Node, own_root: str, *, wide: bool) -> list[object]:

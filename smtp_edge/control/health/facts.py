@@ -158,7 +158,9 @@ class HealthInputs:
     client_wait_s: float = 0.0
     """The longest time for which any client has been waiting for a reply of the node."""
     log_loss: LogLoss = NO_LOSS
-    lacks_keeper: bool = False
+    missing_copies: str = ""
+    """Why waiting mail lacks the second copy that it should have."""
+    could_have_copies: bool = False
     asks_for_heirs: bool = False
     reload_mistakes: Sequence[str] = ()
     start_mistakes: Sequence[str] = ()

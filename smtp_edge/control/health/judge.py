@@ -92,6 +92,7 @@ OF_MACHINES = (
     Cause.RENEWAL_FAILS,
     Cause.DRAINING,
     Cause.ONE_COPY,
+    Cause.COPIES_OFF,
     Cause.TAKEOVER_UNCLEAR,
     Cause.LINK_DOWN,
 )
@@ -397,11 +398,7 @@ def _judge_node(facts: HealthInputs) -> Iterator[Finding]:
     if 0 < facts.open_files_max <= facts.open_files:
         text = f"{facts.open_files} open files{where}: clients are refused; raise the limit (ulimit -n)"
         yield _build_finding(Cause.OVERLOADED, "", text)
-    if facts.lacks_keeper:
-        yield _build_finding(Cause.ONE_COPY, "", "no other node has a copy of all waiting mail")
-    if facts.asks_for_heirs:
-        text = "sends no stored mail until other nodes have said whether they took it over"
-        yield _build_finding(Cause.TAKEOVER_UNCLEAR, "", text)
+    yield from _judge_copies(facts)
     if facts.reload_mistakes:
         yield _build_finding(Cause.RELOAD_REFUSED, "", f"the last reload was refused: {facts.reload_mistakes[0]}")
     elif facts.start_mistakes:
@@ -417,6 +414,17 @@ def _judge_node(facts: HealthInputs) -> Iterator[Finding]:
         yield _build_finding(
             cause, end.name, end.text, CRITICAL if end.days_left < CERTIFICATE_DAYS_CRITICAL else WARNING
         )
+
+
+def _judge_copies(facts: HealthInputs) -> Iterator[Finding]:
+    if facts.missing_copies:
+        yield _build_finding(Cause.ONE_COPY, "", facts.missing_copies)
+    if facts.could_have_copies:
+        text = 'waiting mail would be lost with a disk; for second copies, write copies = "auto" into [queue]'
+        yield _build_finding(Cause.COPIES_OFF, "", text)
+    if facts.asks_for_heirs:
+        text = "sends no older mail until other nodes have said whether they took it over"
+        yield _build_finding(Cause.TAKEOVER_UNCLEAR, "", text)
 
 
 def _judge_stalls(facts: HealthInputs) -> Iterator[Finding]:

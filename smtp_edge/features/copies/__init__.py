@@ -23,12 +23,13 @@ Failover (states.py, votes.py, owner.py, keeper.py, takeover_log.py, questions.p
 
     takeover      a keeper moves its copies into its own queue, because the owner is dead or has lost the mail
     adoptions     how often a message has been taken over or imported; of two nodes, that with the higher count keeps it
-    lease         the time for which no majority can consider the owner dead; without it, the owner sends no stored mail
+    lease         the time for which no majority can consider the owner dead; without it, the owner sends no older mail
     poll          after a start or a lapse of its lease, the owner asks all members for possible heirs
     report        a keeper's list of the messages that it has taken over; the owner drops these from its queue
     takeover log  all that a node has recorded of votes and takeovers; its *log id* changes when it may have a gap
     memo          a summary of its queue that a node leaves with its peers, to recognise a restore from a backup
+    layout        the machines and their direct links; with `copies = "auto"` it decides whether there are copies
     alone         the setting `copies_takeover = "alone"`: a takeover needs no majority, at the risk of duplicates
 
-second_copies.py assembles the parts. The rules are in states.py, votes.py and owner.py, which do no I/O.
+second_copies.py assembles the parts. The rules are in states.py, votes.py, owner.py and layout.py, which do no I/O.
 """

@@ -2,7 +2,31 @@
 
 from __future__ import annotations
 
+import enum
 from dataclasses import dataclass
+
+
+class CopiesState(enum.StrEnum):
+    """Whether a node's waiting mail survives the loss of its disk, and why not. Gossip carries the values."""
+
+    COPIED = "copied"
+    DATABASE = "database"
+    NO_KEEPER = "no-keeper"
+    OFF = "off"
+    FEW_MACHINES = "few-machines"
+    CLOSED_LINKS = "closed-links"
+    MISSING_LINKS = "missing-links"
+
+
+STATE_WORDS: dict[str, str] = {
+    CopiesState.COPIED: "waiting mail has a second copy",
+    CopiesState.DATABASE: "waiting mail is in PostgreSQL",
+    CopiesState.NO_KEEPER: "no other node has a copy of all waiting mail",
+    CopiesState.OFF: "waiting mail has one copy, because queue.copies is 1",
+    CopiesState.FEW_MACHINES: "waiting mail has one copy, because the cluster has fewer than three machines",
+    CopiesState.CLOSED_LINKS: "waiting mail has one copy, because mesh.no_direct_link leaves too few direct links",
+    CopiesState.MISSING_LINKS: "waiting mail has one copy, because too few direct links between the machines work",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,9 +41,10 @@ class CopiesStatus:
     keeper: str = ""
     """The node that has copies of all waiting mail. If empty, some mail may have only one copy."""
     asks: bool = False
-    """True while this node sends no stored mail, because another node may have taken it over."""
+    """True while this node sends no older mail, because another node may have taken it over."""
     owners: tuple[str, ...] = ()
     """The names of the nodes for which this node keeps second copies."""
+    state: CopiesState = CopiesState.OFF
 
 
 NO_COPIES = CopiesStatus()

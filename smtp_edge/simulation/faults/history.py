@@ -40,6 +40,8 @@ class Trouble(enum.Enum):
     """The worker was removed from the configuration."""
     ONE_COPY = enum.auto()
     """The relay runs with `copies = 1`."""
+    FORGOTTEN = enum.auto()
+    """The operator removes the relay with `node forget`, so that the cluster shrinks. This takes no time."""
 
 
 AWAY = frozenset({Trouble.KILLED, Trouble.STOPPED, Trouble.FROZEN, Trouble.CUT})
@@ -124,8 +126,12 @@ class FaultHistory:
         recovery_s: float = RECOVERY_S,
     ) -> bool:
         """Return True if `for_s` seconds in a row between `since` and `until` (or now) were free of all `spells`."""
+        return self.find_quiet(spells, since, for_s, recovery_s) <= (self.now() if until is None else until)
+
+    def find_quiet(self, spells: Iterable[Spell], since: float, for_s: float, recovery_s: float = RECOVERY_S) -> float:
+        """Return the end of the first `for_s` seconds after `since` that are free of all `spells`."""
         for spell in sorted(spells, key=lambda spell: spell.began):
             if spell.began > since + for_s:
                 break
             since = max(since, spell.ended + recovery_s)
-        return since + for_s <= (self.now() if until is None else until)
+        return since + for_s

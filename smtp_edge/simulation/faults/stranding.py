@@ -101,7 +101,7 @@ class StrandWatch:
             return True
         peers = self._relays.values()
         reached = [peer for peer in peers if _is_working(peer) and not link(relay.name, peer.name).closed]
-        return len(reached) == len(peers) or (self._is_new(claim) and self._is_backed(relay, reached))
+        return len(reached) == len(peers) or self._is_new(claim)
 
     def _is_new(self, claim: Claim) -> bool:
         """Return True if a message was submitted well after the last fault began or ended, so that no heir has it."""
@@ -109,12 +109,6 @@ class StrandWatch:
         now = self._history.now()
         changes = [at for spell in self._history.spells for at in (spell.began, spell.ended) if at <= now]
         return offers[0].at > max(changes, default=0.0) + 2 * RECOVERY_S if offers else False
-
-    def _is_backed(self, relay: SimulatedRelay, reached: list[SimulatedRelay]) -> bool:
-        """Return True if a relay needs no majority, or if half of all machines, with its own, are in touch with it."""
-        machines = {peer.machine for peer in self._relays.values()}
-        in_touch = {peer.machine for peer in reached if not self._topology.link(peer.name, relay.name).closed}
-        return relay.settings.queue.copies_takeover == "alone" or 2 * len(in_touch) >= len(machines)
 
     def _find_exits(self, relay: SimulatedRelay, claim: Claim) -> list[str]:
         """Return the smart hosts that a delivery can reach and that would accept it. Backups count only if alone."""

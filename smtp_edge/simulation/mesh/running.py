@@ -87,7 +87,7 @@ class RunningMesh(MeshDeclarations):
         sample_s: float = SAMPLE_S,
         logs: bool = False,
         commit_s: float = COMMIT_S,
-        copies: int | None = None,
+        copies: Literal[1, 2, "auto"] | None = None,
         copies_takeover: Literal["majority", "alone"] | None = None,
         delivery_events: bool = False,
         bandwidth_mbps: float = math.inf,
@@ -104,8 +104,8 @@ class RunningMesh(MeshDeclarations):
         if not bandwidth_mbps > 0:
             raise MeshError("bandwidth_mbps must be above 0")
         check_number(commit_s, "commit_s", high=0.1, above=True)
-        if copies not in (None, 1, 2) or copies_takeover not in (None, "majority", "alone"):
-            raise MeshError('copies must be 1 or 2, and copies_takeover "majority" or "alone"')
+        if copies not in (None, 1, 2, "auto") or copies_takeover not in (None, "majority", "alone"):
+            raise MeshError('copies must be 1, 2 or "auto", and copies_takeover "majority" or "alone"')
         queue = replace(queue, copies=copies or queue.copies, copies_takeover=copies_takeover or queue.copies_takeover)
         super().__init__(seed, queue, router, delivery_events=delivery_events)
         self._sources: dict[DestinationClass, set[str]] = {}

@@ -1,6 +1,6 @@
 """Real relays under a random mix of overlapping faults: is any accepted mail lost, stuck or doubled?
 
-    python3 deploy/run.py bench chaos [--queue default|copies|postgres] [--workers 2] [--events] [--limits] [--mixed]
+    python3 deploy/run.py bench chaos [--queue QUEUE] [--workers 2] [--events] [--limits] [--mixed]
                                       [--minutes 8] [--seed N] [--rate 4]
 
 The faults are kill, freeze, orderly stop, one-way and two-way cuts, lost replies, drain, reload, and export with
@@ -52,6 +52,8 @@ BETWEEN_S = 4.0
 DURATION_S = (0.5, 14.0)
 """Some faults end before the others notice them, and some after a takeover."""
 CALM_MAX_S = 30.0
+COPIES = {"copies": 2, "auto": "auto"}
+"""The value of `[queue] copies`, by that of `--queue`."""
 CALM_S = 5.0
 """Time without faults before a disk with copies is lost. In it, relays notice that their keeper has gone."""
 STALL_MAX_S = 120.0
@@ -96,7 +98,7 @@ class Faults:
                 (kind,) = self._rng.choices(list(weights), list(weights.values()))
                 relay, other = self._rng.sample(list(self._bed.relays.values()), 2)
                 fault = Fault(kind, relay, other, self._rng.uniform(*DURATION_S))
-                if kind in DISK_WEIGHTS and self._queue == "copies" and not await self._wait_for_two_copies():
+                if kind in DISK_WEIGHTS and self._queue in COPIES and not await self._wait_for_two_copies():
                     self.note(f"no {kind}: a relay has no keeper")
                 elif not relay.busy and not (kind == "move_queue" and other.busy):
                     self.overlapping += bool(self._running)
@@ -216,7 +218,7 @@ class Faults:
         file = self._bed.folder / f"export-{self.played['move_queue']}"
         source.busy = target.busy = True
         copies = source.queue.get("copies", 1)
-        if copies > 1:  # `queue export` asks for this first
+        if copies != 1:  # `queue export` asks for this first
             async with self._down(source, orderly=True):
                 source.configure(copies=1)
         async with self._down(source, orderly=True):
@@ -364,7 +366,7 @@ def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
         print(f"{RELEASES[-1]} runs on {', '.join(old)}")
     with Halves([*names, OUTSIDE, DATABASE]) as net, contextlib.ExitStack() as stack:
         enter(net.space(OUTSIDE))
-        queue: dict[str, object] = {"copies": 2} if options.queue == "copies" else {}
+        queue: dict[str, object] = {"copies": COPIES[options.queue]} if options.queue in COPIES else {}
         database_port = 0
         if options.queue == "postgres":
             database = stack.enter_context(postgresql())
@@ -384,7 +386,7 @@ def set_up_and_run(folder: Path, options: argparse.Namespace) -> bool:
 def main() -> int:
     """Run the benchmark and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--queue", choices=("default", "copies", "postgres"), default="default")
+    parser.add_argument("--queue", choices=("default", "copies", "auto", "postgres"), default="default")
     parser.add_argument("--workers", type=int, choices=(1, 2, 3), default=1, help="processes of each relay")
     parser.add_argument("--events", action="store_true", help="check that each recipient gets a final delivery event")
     parser.add_argument("--limits", action="store_true", help="count all mail, and let one sender exceed its limit")

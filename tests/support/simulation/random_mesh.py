@@ -63,6 +63,15 @@ UNHEALED_FROM = 2_000_000
 """The seeds from this one on also have unhealed faults, mail that comes meanwhile, and one to three workers."""
 PROVIDERS_FROM = 3_000_000
 """The seeds from this one on may have hosts with rates, a host that objects to some mail, and `resend_after_s`."""
+AUTO_FROM = 4_000_000
+"""The seeds from this one on have `copies = "auto"`, and the faults of `AUTO_THEMES` in turn."""
+AUTO_THEMES = (
+    ("isolate", "isolate", "cut", "cut", "kill"),
+    ("forget", "forget", "kill", "isolate"),
+    ("kill", "kill", "empty_disk", "isolate", "one_way_cut"),
+    ("forget", "leave", "cut", "freeze", "stop", "restore"),
+    ("workers", "forget", "isolate", "kill"),
+)
 OBJECTION = HostReply("554 Transaction failed: Duplicate header 'Date'.", "dot", recipient="user*1@common.test")
 EXTREMES = {"expiry": 0.25, "retention": 0.35, "batches": 0.4, "large": 0.3, "power": 0.3}
 """The share of the seeds that have each extreme.
@@ -162,6 +171,8 @@ class Plan:
 
 def draw_plan(seed: int) -> Plan:
     """Return the relays, the features and the faults of a seed."""
+    if seed >= AUTO_FROM:
+        return _draw_auto_plan(seed)
     rng, theme = random.Random(f"plan {seed}"), THEMES[seed // 2 % len(THEMES)] if seed % 2 else None
     theme = DENSE_THEMES[seed % len(DENSE_THEMES)] if seed in DENSE else theme
     kinds, needed = theme or ((), set())
@@ -188,12 +199,23 @@ def draw_plan(seed: int) -> Plan:
     return Plan("abc"[:count], frozenset(features), kinds, faults // 2, duration_s, unhealed=rng.choice((1, 1, 2)))
 
 
+def _draw_auto_plan(seed: int) -> Plan:
+    rng, kinds = random.Random(f"auto plan {seed}"), AUTO_THEMES[seed % len(AUTO_THEMES)]
+    features = {name for name, share in FEATURES.items() if rng.random() < share} - {"alone", "defer"}
+    features |= {"copies", "auto"} | ({"workers"} if "workers" in kinds else set())
+    count = rng.choice((2, 3, 3, 3, 4) if "workers" in features else (2, 3, 3, 3, 3, 4, 5))
+    faults = rng.randint(FAULTS_MIN, FAULTS_MAX)
+    return Plan(
+        "abcde"[:count], frozenset(features), kinds, faults, 1.5 * DURATION_S, unhealed=rng.choice((0, 0, 1, 2))
+    )
+
+
 def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
     """Return the mesh of a seed, with its mail."""
     rng, plan = random.Random(f"mesh {seed}"), draw_plan(seed)
     has, extremes = plan.features.__contains__, random.Random(f"extreme mesh {seed}")
     queue = QueueSettings(
-        copies=2 if has("copies") else 1,
+        copies="auto" if has("auto") else 2 if has("copies") else 1,
         copies_takeover="alone" if has("alone") else "majority",
         copies_missing="defer" if has("defer") else "accept",
         copies_zone=rng.choice(("other", "same")),
@@ -244,6 +266,8 @@ def draw_constants(seed: int) -> dict[str, float]:
     """Return the values that a seed gives to constants below `smtp_edge`."""
     has, rng = draw_plan(seed).features.__contains__, random.Random(f"constants {seed}")
     constants: dict[str, float] = {} if seed in RECORDED else {"node.node.PRUNE_S": 5.0}
+    if has("auto"):  # so that copies end while a forgotten machine is away
+        constants["features.copies.layout.UNFIT_S"] = rng.choice((0.0, 2.0))
     if has("retention"):
         constants["core.queue.sql.queue_memo.MESSAGES_BYTES_MAX"] = 40
     if has("batches"):

@@ -465,12 +465,15 @@ class SecondCopies(_message.Message):
     KEEPER_FIELD_NUMBER: _builtins.int
     ASKS_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
     wanted: _builtins.bool
-    """queue.copies is 2"""
+    """its waiting mail should have a second copy"""
     keeper: _builtins.str
     """the node that has copies of all that waits here; empty: some of it may have one copy only"""
     asks: _builtins.bool
-    """no stored mail is sent: another node may have taken it over"""
+    """no older mail is sent: another node may have taken it over"""
+    state: _builtins.str
+    """copied or database; or why waiting mail has one copy: no-keeper, off, few-machines, closed-links, missing-links"""
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """nodes whose copies are here"""
@@ -482,10 +485,11 @@ class SecondCopies(_message.Message):
         keeper: _builtins.str = ...,
         asks: _builtins.bool = ...,
         owners: _abc.Iterable[_builtins.str] | None = ...,
+        state: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks", b"asks", "keeper", b"keeper", "owners", b"owners", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks", b"asks", "keeper", b"keeper", "owners", b"owners", "state", b"state", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1601,6 +1605,7 @@ class Node(_message.Message):
     MACHINE_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
     PEER_RIGHTS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
     zone: _builtins.str
@@ -1647,7 +1652,9 @@ class Node(_message.Message):
     machine: _builtins.str
     """for one of several workers, the name of their node; otherwise empty"""
     peer_rights: _builtins.str
-    """its admin.peers; empty: unknown, or a release that learns no drains and pins from others"""
+    """its admin.peers; empty: unknown"""
+    copies: _builtins.str
+    """as SecondCopies.state; empty: unknown"""
     @_builtins.property
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -1712,10 +1719,11 @@ class Node(_message.Message):
         machine: _builtins.str = ...,
         standby: _abc.Iterable[_builtins.str] | None = ...,
         peer_rights: _builtins.str = ...,
+        copies: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "in_sync", b"in_sync", "lag_s", b"lag_s", "round_trip_s", b"round_trip_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "standby", b"standby", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "copies", b"copies", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "standby", b"standby", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__in_sync: _TypeAlias = _typing.Literal["in_sync"]  # noqa: Y015
     _WhichOneofArgType__in_sync: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync"]  # noqa: Y015
@@ -5326,16 +5334,20 @@ class DrainNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     UNTIL_RESTART_FIELD_NUMBER: _builtins.int
+    LEAVES_FIELD_NUMBER: _builtins.int
     until_restart: _builtins.bool
     """the node accepts mail again when it is started again; false: only after UndrainNode"""
+    leaves: _builtins.bool
+    """the node will be stopped for good, so the others need not count on it for second copies"""
     def __init__(
         self,
         *,
         until_restart: _builtins.bool = ...,
+        leaves: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["until_restart", b"until_restart"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaves", b"leaves", "until_restart", b"until_restart"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -795,6 +795,8 @@ class NodePayload(_message.Message):
     CANNOT_STORE_FIELD_NUMBER: _builtins.int
     NO_DIRECT_LINK_FIELD_NUMBER: _builtins.int
     FORWARDS_CALLS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -829,6 +831,10 @@ class NodePayload(_message.Message):
     """it lacks its database or a required keeper"""
     forwards_calls: _builtins.bool
     """its mesh.forward_calls: it carries tunnels for other members"""
+    copies: _builtins.str
+    """as SecondCopies.state in admin.proto"""
+    leaving: _builtins.bool
+    """`node leave` has drained it"""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -882,10 +888,12 @@ class NodePayload(_message.Message):
         cannot_store: _builtins.bool = ...,
         no_direct_link: _abc.Iterable[_builtins.str] | None = ...,
         forwards_calls: _builtins.bool = ...,
+        copies: _builtins.str = ...,
+        leaving: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

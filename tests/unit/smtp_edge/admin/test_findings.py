@@ -107,9 +107,10 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     ),
     (("drains-differ", "out", "warning"), three(drains={"out": True})),
     (("versions-differ", "version", "note"), three(software="2")),
-    (("one-copy", NODE, "warning"), {"lacks_keeper": True}),
+    (("copies-off", NODE, "note"), {"could_have_copies": True}),
+    (("one-copy", NODE, "warning"), {"missing_copies": "no copy"}),
     (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True}),
-    (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True, "lacks_keeper": True}),
+    (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True, "missing_copies": "no copy"}),
     (("draining", NODE, "note"), {"drained_by": "sue"}),
     (("host-drained", "out", "note"), route(DRAINED) | {"hosts": [DRAINED]}),
     (("host-drained", "out", "critical"), route(DRAINED, waiting=1) | {"hosts": [DRAINED]}),
@@ -303,7 +304,7 @@ def test_a_link_is_not_blamed_while_its_peer_may_be_the_cause(odd: dict[str, Any
         ({"is_overloaded": True}, "takes no mail: 900 undelivered messages (on a-1)"),
         ({"headroom_permille": 400}, "headroom 40 %: 900 undelivered messages (on a-1)"),
         ({"open_files": 768, "open_files_max": 768}, "768 open files (on a-1): clients are refused"),
-        ({"asks_for_heirs": True}, "sends no stored mail until"),
+        ({"asks_for_heirs": True}, "sends no older mail until"),
     ],
 )
 def test_the_text_of_an_idle_or_busy_worker_is_true_for_its_machine(facts: dict[str, Any], text: str) -> None:

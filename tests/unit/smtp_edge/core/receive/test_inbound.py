@@ -116,7 +116,7 @@ async def test_a_failed_preparation_leaves_nothing_running(tmp_path: Path) -> No
         with pytest.raises(ListenerError, match=r"^listener smtp: cannot listen on 192\.0\.2\.1:1: "):
             await scene.go_by(scene.settings("second", "192.0.2.1:1"))
         wrong = replace(settings.auth[0], with_={})
-        with pytest.raises(AuthError, match="auth one: the settings do not fit"):
+        with pytest.raises(AuthError, match=r"auth one: with\.password: is required"):
             await scene.go_by(replace(settings, auth=(wrong,)))
         assert running == ["first"]
         client = await scene.client()

@@ -33,6 +33,8 @@ def open_kept(folder: Path, opening: pb.Opening, *parts: pb.Part) -> KeptQueue:
 class Keeper:
     """Stands in for a `Feed`. It has the copies in a file, as soon as it is asked for them."""
 
+    needs_changes = True
+
     def __init__(self, folder: Path) -> None:
         self.directory, self.changes = folder / "queue", list[QueueChanges]()
         self.opening, self.lineage = build_opening(1), list[LineagePosition]()

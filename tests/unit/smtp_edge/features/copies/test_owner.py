@@ -38,6 +38,12 @@ def build_certain() -> Owner:
     return owner
 
 
+def end_freshness(owner: Owner) -> None:
+    """Copy the waiting mail to another keeper, and lose that one."""
+    owner.open_session(D)
+    owner.end_session(0)
+
+
 def end(count: int) -> QueueChanges:
     return QueueChanges(ended=[str(number) for number in range(count)])
 
@@ -79,13 +85,37 @@ def test_an_owner_that_loses_its_lease_goes_through_each_state_of_a_recovery() -
     assert find_states(40) == (Ownership.CERTAIN, ReportState.NOT_OWED)
 
 
-def test_nothing_is_sent_during_a_poll() -> None:
+def test_only_fresh_mail_is_sent_during_a_poll() -> None:
     owner = build_certain()
     assert not owner.is_recovering()
     owner.is_polling = True
     owner.note_new("new")
     assert owner.is_recovering()
-    assert not owner.may_send(1, "new")
+    assert (owner.may_send(1, "old"), owner.may_send(1, "new")) == (False, True)
+
+
+def test_mail_without_a_copy_needs_no_majority_until_a_session_with_it_ends() -> None:
+    owner = build_certain()
+    owner.note_new("copied")
+    owner.end_session(1)
+    owner.update_lease(1, 2, {B, C})
+    owner.note_new("fresh")
+    assert [owner.may_send(3, name) for name in ("copied", "fresh", "")] == [False, True, False]
+    owner.open_session(C)
+    owner.update_keeper_lease(6, 3)
+    assert (owner.may_send(5.9, "fresh"), owner.find_first_new()) == (True, "fresh")
+    owner.end_session(5.9)
+    assert (owner.may_send(5.9, "fresh"), owner.find_first_new()) == (False, "")
+
+
+def test_mail_is_not_fresh_any_more_once_the_keeper_could_have_missed_its_owner() -> None:
+    owner = build_certain()
+    owner.update_keeper_lease(3, 0)
+    owner.note_new("a")
+    owner.update_lease(1, 2, {B, C})
+    assert (owner.may_send(2.9, "a"), owner.may_send(3, "a")) == (True, False)
+    owner.update_keeper_lease(7, 4)
+    assert not owner.may_send(4, "a")
 
 
 def test_nothing_is_sent_once_a_keeper_may_be_taking_over() -> None:
@@ -126,6 +156,7 @@ def test_only_new_mail_is_sent_while_the_keeper_is_awaited() -> None:
     owner = build_waiting()
     owner.note_new("b")
     owner.note_new("c")
+    end_freshness(owner)
     assert [owner.may_send(1, name) for name in ("a", "b", "")] == [False, True, False]
     assert owner.find_first_new() == "b"
     owner.note_report(B, 1)
@@ -138,6 +169,7 @@ def test_mail_that_arrives_while_a_takeover_is_possible_is_not_new(lease_expiry:
     owner = build_waiting()
     owner.update_lease(lease_expiry, 5, {B, C})
     owner.note_new("a")
+    end_freshness(owner)
     assert owner.find_first_new() == ""
 
 
@@ -238,6 +270,7 @@ def test_the_witnesses_decide_about_a_keeper_with_a_lost_log(answers, unresolvab
     owner.is_polling = False
     assert owner.is_recovering()
     owner.note_new("new")
+    end_freshness(owner)
     for node, (heirs, log_id) in answers.items():
         owner.note_poll_reply(node, heirs, 1, log_id)
     assert owner.find_unresolvable() == unresolvable
