@@ -14,10 +14,11 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from router.binding import Binding
 from router.choice import exit_paths
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.decision import Hop, HopState
+from router.decision import Hop, HopState, RouteQuery
 from router.health.evidence import Evidence
 from router.health.faults import FaultId, Scope
 from router.health.streaks import ABOUT_MESSAGE_OR_SENDER, ExitRecord, Streak, is_persistent
@@ -26,6 +27,9 @@ from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
 from router.priority import Priority
 from router.reading import ABOUT_THE_EXIT
+
+WATCHED_MAX = 1000
+"""Most lists of named exits that are followed. Mail with a further list is retried only by its schedule."""
 
 
 class Access(enum.Enum):
@@ -44,6 +48,14 @@ class Opening(NamedTuple):
     disproved: Streak | None = None
 
 
+class NamedExits(NamedTuple):
+    """The exits that some mail of a class may use in place of those of its route."""
+
+    class_id: str
+    hops: tuple[Hop, ...]
+    binding: Binding | None
+
+
 @dataclass(slots=True)
 class OpenExits:
     """Follows the open exits of one node's routes."""
@@ -53,6 +65,7 @@ class OpenExits:
     suspensions: Suspensions
     evidence: Evidence
     _last: dict[str, set[Opening]] = field(default_factory=dict)
+    _watched: dict[NamedExits, set[Opening]] = field(default_factory=dict)
 
     def review(self, class_ids: Iterable[str], recovered: Collection[Hop], now: float) -> dict[str, set[Hop]]:
         """Return the exits that have opened since the last review, for those of the classes that have any.
@@ -69,6 +82,24 @@ class OpenExits:
                 record = self.suspensions.get_record(opening.hop, class_id)
                 if record is not None and opening.disproved is not None:
                     record.end_pauses(opening.disproved, now)
+        return opened
+
+    def watch(self, query: RouteQuery, view: ClassView, now: float) -> None:
+        """Follow the exits that were named for a message, for as long as its class has stored mail."""
+        named = NamedExits(query.class_id, query.named, query.binding)
+        if named not in self._watched and len(self._watched) < WATCHED_MAX:
+            self._watched[named] = self._list_openings(view, now)
+
+    def review_named(self, class_ids: Collection[str], now: float) -> dict[str, set[Hop]]:
+        """Return the followed exits that have opened since the last review, for those of the classes that have any."""
+        before = {named: openings for named, openings in self._watched.items() if named.class_id in class_ids}
+        self._watched = {}
+        opened: dict[str, set[Hop]] = {}
+        for named, known in before.items():
+            view = self.views.seek(named.class_id, named.hops, named.binding, now)
+            self._watched[named] = self._list_openings(view, now)
+            for opening in self._watched[named] - known:
+                opened.setdefault(named.class_id, set()).add(opening.hop)
         return opened
 
     def list_working(self, view: ClassView, now: float) -> set[Hop]:

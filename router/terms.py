@@ -33,6 +33,10 @@ class Terms:
 
     It is not advertised itself.
     """
+    address: str = ""
+    """What tells a smart host from other nodes' hosts of the same name (`router.binding`)."""
+    provider: str = ""
+    """The provider whose instructions in header fields a smart host obeys, if it is known."""
 
 
 NO_TERMS = Terms()
@@ -47,6 +51,8 @@ def read_terms(link: LinkState) -> Terms:
         size_bytes_max=link.size_bytes_max,
         cost=link.cost,
         share=link.share_ppm / PPM,
+        address=link.address,
+        provider=link.provider,
     )
 
 
@@ -59,4 +65,6 @@ def add_terms(link: LinkState, terms: Terms) -> LinkState:
         size_bytes_max=terms.size_bytes_max,
         cost=terms.cost,
         share_ppm=math.ceil(PPM * terms.share),
+        address=terms.address,
+        provider=terms.provider,
     )

@@ -48,14 +48,19 @@ class ClassView:
     draining: bool
     """Whether this node is being emptied."""
 
+    named_hops: tuple[Hop, ...] = ()
+    """If the view is narrowed to hops that somebody has named, all of them in their order.
+
+    `tiers` then has that order too, with one exit in each, and only the exits that other nodes have.
+    """
     named: tuple[MeasuredLink, ...] = ()
-    """If the view is narrowed to hops that somebody has named, the links to all of them in their order."""
+    """This node's links to those hops."""
 
     @property
     def mx_link(self) -> MeasuredLink | None:
         """This node's link to the MX hosts of the class, or None if it does not deliver the class directly."""
         is_direct = self.exits and self.exits[0].hop.kind is MX
-        return self.exits[0] if is_direct and not self.named else None
+        return self.exits[0] if is_direct and not self.named_hops else None
 
     def is_pinned(self, now: float) -> bool:
         return self.pin is not None and now < self.pin.until

@@ -87,9 +87,12 @@ def list_expired_demotions(context: RoutingContext) -> list[ExclusionReason]:
 
 def _list_costs(context: RoutingContext) -> dict[Hop, int]:
     """Return the cost of each exit of a message, in the order in which they are tried."""
-    if context.view.named:
-        return {link.hop: link.terms.cost for link in context.view.named if link.is_exit}
-    return {hop: tier.cost for tier in context.view.tiers for hop in sorted(tier.hops)}
+    view = context.view
+    costs = {hop: tier.cost for tier in view.tiers for hop in sorted(tier.hops)}
+    if not view.named_hops:
+        return costs
+    costs |= {link.hop: link.terms.cost for link in view.named if link.is_exit}
+    return {hop: costs[hop] for hop in view.named_hops if hop in costs}
 
 
 def _list_working(context: RoutingContext) -> set[Hop]:

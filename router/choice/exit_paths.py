@@ -94,7 +94,9 @@ def list_route_exits(view: ClassView) -> set[Hop]:
 
 def _list_own_links(context: RoutingContext) -> Sequence[MeasuredLink]:
     exits = () if context.query.peers_only else context.view.exits
-    return (*exits, *context.view.peers) if context.view.named else exits
+    if not context.view.named:
+        return exits
+    return (*exits, *(link for link in context.view.peers if link in context.view.named))
 
 
 def _may_use(rule: Rule, context: RoutingContext) -> bool:

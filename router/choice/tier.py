@@ -106,6 +106,19 @@ class Tier:
         """Whether mail hangs on all usable links to the exits of the tier."""
         return all(arc.hang for arc in (*self.own_arcs, *self.remote_arcs))
 
+    def select(self, hop: Hop) -> Tier:
+        """Return a tier with only one of this tier's exits."""
+        return Tier(
+            cost=self.cost,
+            hops=frozenset({hop}),
+            exits=tuple(link for link in self.exits if link.hop == hop),
+            own_arcs=[arc for arc in self.own_arcs if arc.hop == hop],
+            remote_arcs=[arc for arc in self.remote_arcs if arc.hop == hop],
+            network=self.network,
+            excluded_relays=self.excluded_relays,
+            draining=self.draining,
+        )
+
     def works(self) -> bool:
         """Return True if an exit of the tier takes ordinary mail, here or at a node that this one reaches."""
         return any(link.usable and not link.is_quota_spent for link in self.exits) or bool(self.list_paths(()))

@@ -167,8 +167,8 @@ class Explanations:
 
     def _list_links(self, view: ClassView, now: float) -> Iterable[MeasuredLink]:
         """Return the links to the peers and the class's exits, and to other configured exits if there are few."""
-        if view.named:
-            return view.named
+        if view.named_hops:
+            return dict.fromkeys([*view.named, *view.peers])
         others = self.adjacency.standing.values()
         if len(others) > EDGES_SHOWN_MAX:
             others = self.views.get_network(now).links.values()

@@ -175,7 +175,7 @@ def _explain_outranked(decided: DecidedCase, link: MeasuredLink) -> str:
     chosen = decided.chosen
     if decided.context.query.in_doubt_hop is not None:
         return "another hop may have the message already"
-    if decided.context.view.named:
+    if link in decided.context.view.named:
         return "another named hop comes first"
     if link in decided.context.view.fallbacks:
         return "it takes mail only if the MX hosts refuse this node's address or cannot be reached"

@@ -160,7 +160,8 @@ def decide(
         case OrderAction.MOVE if order.hop:  # the delivery is only divided here, and then handed over
             settlement = replace(plan_state(claim, DeliveryState.QUEUED, note), notes=())
         case OrderAction.MOVE:
-            moved = plan_state(claim, DeliveryState.DEFERRED, note, replace(wait, chosen_class=order.class_id))
+            freed = replace(wait, chosen_class=order.class_id, binding=None, named=())
+            moved = plan_state(claim, DeliveryState.DEFERRED, note, freed)
             due_at = None if wait.holds else at
             settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=policy)
     if hooks.settling and (settlement.state.final or order.action is OrderAction.HOLD):

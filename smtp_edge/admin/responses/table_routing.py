@@ -29,7 +29,7 @@ class TableRouting:
     text: str = ""
     """The answer in words, or an empty string if no table has one."""
     hops: tuple[Hop, ...] = ()
-    """The hops that the answer names, and that the node has."""
+    """The hops that the answer names, and that the node has or seeks at other nodes."""
 
 
 async def ask_tables(node: Node, delivery: RouteRequest) -> TableRouting:
@@ -43,10 +43,10 @@ async def ask_tables(node: Node, delivery: RouteRequest) -> TableRouting:
             unasked.append(name)
         elif answer := await _ask(sink, delivery):
             named = answer.hops if isinstance(answer, Route) else ()
-            targets = {hop.hop: node.targets.find(hop.hop) for hop in named}
-            unknown = [node.targets.describe_unknown(hop) for hop, target in targets.items() if target is None]
+            hops = {hop.hop: node.targets.find_named(hop.hop) for hop in named}
+            unknown = [node.targets.describe_unknown(hop_id) for hop_id, hop in hops.items() if hop is None]
             text = "; ".join([f"sink {name} {describe_route_answer(answer)}", *unknown])
-            return TableRouting(unasked, text, tuple(target.hop for target in targets.values() if target))
+            return TableRouting(unasked, text, tuple(filter(None, hops.values())))
     return TableRouting(unasked)
 
 

@@ -106,7 +106,7 @@ def parse_text(text: str, class_id: str, *, held: bool, before: Wait = NO_WAIT) 
     elif words and holds:  # `ADD_RESTORE_HOLD` has extended a text that did not show these holds
         holds[:0] = before.holds
     kept = replace(wait, holds=(), refusal=note or before.refusal, chosen_class=before.chosen_class)
-    return replace(kept, status=wait.status or before.status).hold(holds)
+    return replace(kept, status=wait.status or before.status, binding=before.binding).hold(holds)
 
 
 def parse_ending(text: str, *, relayed: bool) -> Wait:

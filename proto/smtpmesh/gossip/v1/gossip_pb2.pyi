@@ -797,6 +797,7 @@ class NodePayload(_message.Message):
     FORWARDS_CALLS_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
+    OBEYS_BINDINGS_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -835,6 +836,8 @@ class NodePayload(_message.Message):
     """as SecondCopies.state in admin.proto"""
     leaving: _builtins.bool
     """`node leave` has drained it"""
+    obeys_bindings: _builtins.bool
+    """it sends a message only to the exits that its transfer lists"""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -890,10 +893,11 @@ class NodePayload(_message.Message):
         forwards_calls: _builtins.bool = ...,
         copies: _builtins.str = ...,
         leaving: _builtins.bool = ...,
+        obeys_bindings: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -930,6 +934,9 @@ class LinkPayload(_message.Message):
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
     REFUSAL_COUNTS_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FOR_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -960,6 +967,10 @@ class LinkPayload(_message.Message):
     """the link has been full lately, so that its capacity is measured"""
     more_classes: _builtins.bytes
     """the classes after the first 256, one on each line, compressed with zlib"""
+    address: _builtins.str
+    """a digest of the smart host's address, or "local" if it is on the origin's machine"""
+    provider: _builtins.str
+    """the provider whose header fields the smart host obeys"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -987,6 +998,10 @@ class LinkPayload(_message.Message):
     @_builtins.property
     def refusal_counts(self) -> Global___RefusalCountsPayload:
         """absent: the origin has got no such reply lately"""
+
+    @_builtins.property
+    def suspended_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the classes whose mail the origin wants none of for this smart host"""
 
     def __init__(
         self,
@@ -1018,10 +1033,13 @@ class LinkPayload(_message.Message):
         more_classes: _builtins.bytes = ...,
         counts: Global___AttemptCountsPayload | None = ...,
         refusal_counts: Global___RefusalCountsPayload | None = ...,
+        address: _builtins.str = ...,
+        provider: _builtins.str = ...,
+        suspended_for: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "refusal_counts", b"refusal_counts", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

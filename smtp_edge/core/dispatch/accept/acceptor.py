@@ -504,7 +504,7 @@ class QueueAcceptor:
             waiting = self._store.moving().get(class_id, 0)
         else:
             key = QueueKey(class_id, QueueKind.FIRST, delivery.priority, trace[-1])
-            waiting = self._dispatcher.count_waiting(key, diverted=bool(refused_by))
+            waiting = self._dispatcher.count_waiting(key, diverted=bool(refused_by or delivery.wait.binding))
         query = RouteQuery(class_id, trace, urgent=delivery.priority is Priority.HIGH, refused_by=refused_by)
         return describe_credit(class_id, self._context.observer.grant_credit(query, waiting))
 

@@ -38,6 +38,8 @@ class DeliveryTargets:
         author = settings.dsn.author_address
         own = [_host_target(host, oauth.get(host.oauth), author) for host in settings.smart_host if not host.elsewhere]
         self._hosts = {target.hop.id: target for target in own}
+        elsewhere = [Hop(HopKind.SMART_HOST, host.name) for host in settings.smart_host if host.elsewhere]
+        self._elsewhere = {hop.id: hop for hop in elsewhere}
         self._mx = settings.mx
         self._domains = {domain.name: domain for domain in settings.domain}
 
@@ -63,9 +65,14 @@ class DeliveryTargets:
         """Return the address and connection settings of the next hop with this id, or None if it is unknown."""
         return self._hosts.get(hop_id) or self._peers.get(hop_id) or self._find_domain(hop_id)
 
+    def find_named(self, hop_id: str) -> Hop | None:
+        """Return the hop with this id if `find` knows it, or if it is a smart host that is `elsewhere`."""
+        target = self.find(hop_id)
+        return target.hop if target is not None else self._elsewhere.get(hop_id)
+
     def describe_unknown(self, hop_id: str) -> str:
         """Say that `find` does not know a hop, and name the most similar one."""
-        return describe_unknown_hop(str(hop_id), (*self._hosts, *self._peers))
+        return describe_unknown_hop(str(hop_id), (*self._hosts, *self._elsewhere, *self._peers))
 
     def _find_domain(self, hop_id: str) -> DeliveryTarget | None:
         """Return the connection settings for the MX hosts of an `mx:DOMAIN` hop, or None for any other id."""
