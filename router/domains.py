@@ -7,6 +7,7 @@
     works, and is idle                                         for `IDLE_KEPT_S`, among `IDLE_MAX`
 
 Other nodes assume that a node reaches every domain, so a link is advertised only if it tells them something else.
+A node that seems to reach none says so once for all domains (`Domains.doubts_mx`).
 """
 
 from __future__ import annotations
@@ -43,6 +44,9 @@ class Domains:
         """Returns the ids of the classes that have mail in the queue, including deferred mail."""
         self.on_forget: Callable[[Collection[str]], None] = lambda _: None
         """Called with the ids of the forgotten domains."""
+        self.doubts_mx = False
+        """Whether this node doubts that it reaches any MX host. The node advertises that."""
+        self.on_doubt_change: Callable[[], None] = lambda: None
         self._round_at = -math.inf
 
     def on_timer(self, now: float) -> bool:
@@ -50,6 +54,9 @@ class Domains:
 
         This runs less often the more domains there are. Return True if the weight of a link has changed.
         """
+        if self.doubts_mx != self._sites.port.is_doubtful(now):
+            self.doubts_mx = not self.doubts_mx
+            self.on_doubt_change()
         if now < self._round_at:
             return False
         waiting = self.list_waiting()

@@ -31,6 +31,7 @@ class Port:
     """The names of the sites that could not be reached since one last answered, with True if one has worked before."""
     _failed_at: float = -math.inf
     _has_answered: bool = False
+    _has_failed: bool = False
     _tested: Hop | None = None
     _tested_at: float = -math.inf
 
@@ -39,6 +40,10 @@ class Port:
             return False
         may_be_dead = self._has_answered and not any(self._lost_sites.values())
         return len(self._lost_sites) >= (UNKNOWN_SITES_MIN if may_be_dead else SITES_MIN)
+
+    def is_doubtful(self, now: float) -> bool:
+        """Return True if the port is suspected, or if all attempts so far have failed."""
+        return self.is_suspected(now) or (self._has_failed and not self._has_answered)
 
     def is_being_tested(self, now: float) -> bool:
         return self._tested is not None and now - self._tested_at < TEST_MAX_S
@@ -56,6 +61,10 @@ class Port:
         """Record that an attempt for a domain has ended, in whichever way."""
         if hop == self._tested:
             self._tested = None
+
+    def note_failure(self) -> None:
+        """Record that an attempt has reached no MX host, perhaps because no name server answers."""
+        self._has_failed = True
 
     def note_unreachable(self, site: str, now: float, *, has_worked: bool) -> None:
         self._failed_at = now

@@ -220,8 +220,10 @@ class Sites:
         self.port.note_end(outcome.hop)
         if outcome.kind in (ACCEPTED, OutcomeKind.TLS_FAILED) or outcome.reading is not None:
             self.port.note_answer()
-        elif outcome.kind is OutcomeKind.CONNECT_FAILED and domain.has_hosts:
-            self.port.note_unreachable(domain.site.name, now, has_worked=has_worked)
+        elif outcome.kind is OutcomeKind.CONNECT_FAILED:
+            self.port.note_failure()
+            if domain.has_hosts:
+                self.port.note_unreachable(domain.site.name, now, has_worked=has_worked)
         if domain.site.end(outcome, self._gaps_s, now, domain_paused=domain_paused):
             return AttemptOutcome(
                 outcome.hop,

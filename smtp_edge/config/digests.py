@@ -17,7 +17,7 @@ from smtp_edge.config.values.section import Section
 SECTIONS = ("reply", "sender_limit", "outbound")
 DIRECT_SECTIONS = ("mx", "domain", "site", "tls", "mta_sts")
 """The sections that matter only on nodes that deliver directly."""
-LOCAL_KEYS = ("source", "helo", "own_names", "family", "given")
+LOCAL_KEYS = ("source", "helo", "own_names", "family", "elsewhere", "given")
 """The keys that describe one machine, and so may differ between nodes."""
 
 

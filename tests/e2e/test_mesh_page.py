@@ -34,7 +34,12 @@ def test_the_page_leads_from_five_servers_to_a_healthy_mesh(folder: Path) -> Non
         branch = site.machines["b1"]
         wait_until(lambda: "behind node hq, which is drained" in branch.run("smtpmesh routes")[1], WAIT_S, "no path")
         site.follow("hq# smtpmesh node undrain\n")
+        follow_step(site, "toml", "# in node.toml on b1\n[mesh]\nforward_calls = true\n")
+        follow_step(site, "toml", '# in node.toml on hq\n[mesh]\nno_direct_link = ["w1"]\n')
+        for name in ("b2", "gw1", "gw2"):
+            file = site.machines[name].root / "etc/smtpmesh/node.toml"
+            file.write_text(file.read_text().replace('["b*", ', '["w1", "b*", '))
         site.follow(FURTHER_SERVER)
-        follow_step(site, "toml", "# on b1\n[mesh]\nforward_calls = true\n")
-        site.follow("b1# smtpmesh reload\nw1# smtpmesh routes\n...w1 -> b1 -> hq -> gw1...\n")
+        site.follow("hq# smtpmesh reload --everywhere\n...w1: ...\n")
+        site.follow("w1# smtpmesh routes\n...w1 -> b1 -> hq -> gw1...\n")
         site.follow("w1# smtpmesh send you@example.org --from shop@example.org --wait\n...relayed to smart host...\n")

@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.monitoring.findings import CRITICAL, Cause
+from smtp_edge.base.monitoring.findings import CRITICAL, Cause, Variant
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.unix_sockets import connect_unix
 from smtp_edge.config.values.networks import parse_address
@@ -249,7 +249,8 @@ class OutsideServer:
             if self._refusals_count >= REFUSALS_MIN:
                 text = f"{text}; clients that need it get a temporary refusal"
                 level = CRITICAL
-            problems.show(Cause.SERVER_OUT, self.name, text, level=level, lasts_s=REMEMBERED_S)
+            variant = Variant.USUAL if self._answers_count else Variant.NEVER_ANSWERED
+            problems.show(Cause.SERVER_OUT, self.name, text, level=level, lasts_s=REMEMBERED_S, variant=variant)
 
     def _hide(self) -> None:
         if self._shown and (problems := _problems.get(asyncio.get_running_loop())) is not None:

@@ -13,7 +13,7 @@ from router.addresses import canonical_address
 from smtp_edge.config.values.endpoints import Endpoint, check_host
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section
-from smtp_edge.config.values.types import Word
+from smtp_edge.config.values.types import NodePatterns, Word
 
 HOSTS_MAX = 64
 """Most smart hosts that get canaries. Their records must fit into one record of gossip."""
@@ -64,6 +64,10 @@ class CanarySettings(Section):
     """A canary is late or missing after this time. A shorter one moves mail for smaller delays."""
     imap: Annotated[str, _check_imap_url] = ""
     """The server of the mailbox, as "imaps://imap.example.org". Empty = the cluster's listeners take the canaries."""
+    reached_by: NodePatterns = ()
+    """The nodes that reach `imap`, such as ["gw*"]. At all others it is `elsewhere`. Empty = all nodes."""
+    elsewhere: bool = False
+    """If true, this node leaves the reading of the mailbox to other nodes (docs/mesh.md)."""
     user: Word = ""
     """The login at the mailbox. Empty = the address `to`."""
     password_file: Path | None = None
@@ -97,7 +101,7 @@ def find_problems(canary: CanarySettings, hosts_count: int) -> Iterator[Problem]
     if hosts_count > HOSTS_MAX:
         yield Problem("canary", f"at most {HOSTS_MAX} smart hosts can be tested; set canary = false in the others")
     if not canary.imap:
-        keys = [key for key in ("user", "password_file", "oauth", "tls_ca") if getattr(canary, key)]
+        keys = [key for key in ("reached_by", "user", "password_file", "oauth", "tls_ca") if getattr(canary, key)]
         yield from (Problem(f"canary.{key}", "needs canary.imap, the server of the mailbox") for key in keys)
         return
     if (canary.password_file is None) != bool(canary.oauth):

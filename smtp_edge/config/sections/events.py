@@ -11,6 +11,7 @@ from typing import Annotated, Literal, get_args
 from msgspec import Meta
 
 from smtp_edge.config.values.section import Section
+from smtp_edge.config.values.types import NodePatterns
 
 DOMAIN = "events.0"
 """The domain to which queued events are addressed. DNS cannot hold it, so listeners refuse mail for it."""
@@ -26,6 +27,10 @@ class EventSettings(Section):
 
     url: str = ""
     """The endpoint: https, or http to a loopback address. Empty = there are no events."""
+    reached_by: NodePatterns = ()
+    """The nodes that reach the endpoint, such as ["b1"]. At all others it is `elsewhere`. Empty = all nodes."""
+    elsewhere: bool = False
+    """If true, this node posts no events, and passes them to a node that does (docs/mesh.md)."""
     secret_file: Path | None = None
     """A file with the signing secret, which `url` requires: whsec_ and base64.
 

@@ -11,6 +11,7 @@ from smtp_edge.config.sections.canary import parse_canary_address
 from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.problem import Problem
 from smtp_edge.config.values.section import Section
+from smtp_edge.config.values.types import NodePatterns
 
 
 def parse_mailbox(given: str) -> str:
@@ -31,11 +32,17 @@ class NotifySettings(Section):
 
     Example: "notify.urls"
     """
+    reached_by: NodePatterns = ()
+    """The nodes that reach these URLs, such as ["gw*"]. At all others they are `elsewhere`. Empty = all nodes."""
+    elsewhere: bool = False
+    """If true, this node leaves the notices for URLs to other nodes (docs/mesh.md)."""
 
 
 def find_problems(notify: NotifySettings) -> Iterator[Problem]:
     """Yield the errors of a `[notify]` section."""
     if notify.urls_file is None:
+        if notify.reached_by:
+            yield Problem("notify.reached_by", "needs notify.urls_file; notices by mail follow the smart hosts")
         return
     if ":/" in str(notify.urls_file):
         yield Problem("notify.urls_file", "is a URL, which is a secret; write it into a file, and name that file here")

@@ -236,6 +236,7 @@ def parse_source(given: str) -> str:
 Seconds = Annotated[float, Meta(ge=0)]
 Name = Annotated[str, parse_name]
 NamePattern = Annotated[str, parse_name_pattern]
+NodePatterns = tuple[NamePattern, ...]
 Network = Annotated[IPv4Network | IPv6Network, parse_network]
 Domain = Annotated[str, parse_domain]
 NetworkItem = Annotated[IPv4Network | IPv6Network | str, partial(parse_list_item, parse_network)]

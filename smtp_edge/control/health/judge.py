@@ -108,6 +108,8 @@ CLOSED_TO_HOST = (
     "# Check the firewall. If the link is closed on purpose, add this to this node's node.toml:\n"
     '[[smart_host]]\nname = "{}"\nelsewhere = true'
 )
+CLOSED_TO_SERVER = "# Check the firewall. A node asks such a server itself, and never through other nodes."
+CLOSED_TO_MX = "# If the port is closed on purpose, name the nodes that reach MX hosts in mx.reached_by."
 RESTART_S = 300.0
 """A node that was stopped without a drain is missed after this time, even if it has left no mail behind."""
 HIDDEN_S = 10.0
@@ -119,6 +121,7 @@ TOGETHER_S = 0.2
 def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]:
     """Return the findings of one node, the worst first."""
     facts = replace(facts, members=_mark_open_siblings(_fold_hidden(facts.members)))
+    facts = replace(facts, problems=[_name_closed_link(problem, facts) for problem in facts.problems])
     findings = [
         *_judge_node(facts),
         *_judge_stalls(facts),
@@ -144,6 +147,14 @@ def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]
 def _build_finding(cause: Cause, subject: str, text: str, level: Level | None = None) -> Finding:
     """Build a finding, with the usual level of its cause unless `level` is given."""
     return Finding(cause, subject, cause.level if level is None else level, tidy_line(text))
+
+
+def _name_closed_link(problem: Finding, facts: HealthInputs) -> Finding:
+    """Add the link to the outage of a server that has never answered, if the cluster is behind firewalls."""
+    if problem.variant is not Variant.NEVER_ANSWERED or not any(item.names_closed_links for item in facts.members):
+        return problem
+    text = f"{problem.text}; it has never answered {facts.name}, so the link from {facts.name} to it may be closed"
+    return replace(problem, text=text, advice=problem.advice or CLOSED_TO_SERVER)
 
 
 def _list_unsaid(problems: Sequence[Finding], known: Sequence[Finding]) -> Iterator[Finding]:
@@ -201,7 +212,8 @@ def _judge_quiet_faults(facts: HealthInputs, known: Sequence[Finding]) -> Iterat
             yield _build_finding(Cause.EXIT_REFUSING, item.host, text)
     if facts.is_port_suspected and subjects.isdisjoint({"mx", DNS_SUBJECT}):
         text = "no MX host of any domain can be reached; outgoing connections to port 25 may be blocked"
-        yield _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", text, WARNING)
+        finding = _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", text, WARNING)
+        yield replace(finding, advice=CLOSED_TO_MX if len(facts.members) > 1 else "")
 
 
 def _rate_age(route: Route, bounds: Bounds) -> Level:

@@ -56,13 +56,22 @@ class MailboxReader:
         """Whether no node with a lower node id can read the mailbox."""
         self.can_read = False
         """Whether this node has a mailbox, and its last visit has not failed."""
+        self._fault = ""
+        self._others_read = False
         self._has_gap = True
         """Whether the mailbox has not been read at the time of the last visit."""
 
     def configure(self, settings: Settings | None) -> None:
         """Set the settings for the next `run`, or None if this process does not read."""
-        self._settings = settings if settings is not None and settings.canary.imap else None
+        has_mailbox = settings is not None and settings.canary.imap and not settings.canary.elsewhere
+        self._settings = settings if has_mailbox else None
         self._show("")
+
+    def note_others(self, *, can_read: bool) -> None:
+        """Record whether any other node can read the mailbox. This node's own failure is a finding only if none can."""
+        if can_read != self._others_read:
+            self._others_read = can_read
+            self._show(self._fault)
 
     async def run(self) -> None:
         """Visit the mailbox until cancelled."""
@@ -124,7 +133,8 @@ class MailboxReader:
 
     def _show(self, fault: str) -> None:
         self.can_read = self._settings is not None and not fault
-        if fault:
+        self._fault = fault
+        if fault and not self._others_read:
             self._problems.show(Cause.CANARY_MAILBOX, "canary", fault)
         else:
             self._problems.clear(Cause.CANARY_MAILBOX, "canary")

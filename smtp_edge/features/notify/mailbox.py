@@ -88,8 +88,10 @@ class Mailer:
     def lacks_host(self, to: str) -> bool:
         """Return True if the hosts for an address are all `elsewhere`, or have only ever answered other nodes."""
         wanted = self._find_class(to, 0)
-        if wanted is None or wanted.class_id.startswith(DIRECT_PREFIX):
+        if wanted is None:
             return False
+        if wanted.class_id.startswith(DIRECT_PREFIX):
+            return not self._engine.views.delivers_directly
         links = filter(None, (self._engine.link(Hop.parse(hop_id)) for hop_id in wanted.exits))
         return all(map(self._engine.causes.answers_only_others, links))
 

@@ -12,7 +12,7 @@ from tests.support.processes.namespaces import Halves, ip
 from tests.support.processes.page_servers import ROOT, Site
 
 PAGE = (ROOT / "docs" / "mesh.md").read_text("utf-8").replace("\\\n", "")
-(_, PICTURE), (_, RULES), *STEPS, _, (_, FURTHER_SERVER) = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", PAGE)
+(_, PICTURE), (_, RULES), *STEPS, (_, FURTHER_SERVER) = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", PAGE)
 FURTHER_RULE = "ip saddr { 192.0.2.21, 192.0.2.23 } ip daddr { 192.0.2.21, 192.0.2.23 } tcp dport { 7925, 7946 } accept"
 SERVERS = dict(sorted(re.findall(r"(\w+)  (192\.0\.2\.\d+)", PICTURE), key=lambda server: server[1]))
 ROUTING = "cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 | tee conf/*/send_redirects conf/*/rp_filter"
@@ -35,15 +35,11 @@ def open_site(folder: Path, rules: str = RULES, servers: Mapping[str, str] = SER
 
 
 def follow_step(site: Site, language: str, block: str) -> None:
-    """Run a block of commands, or add a block of settings to the node.toml of the servers that its first line names."""
+    """Run a block of commands, or add the last key of a block to the file and the servers that its first line names."""
     if language == "console":
         site.follow(block)
         return
-    comment, section, keys = block.split("\n", 2)
+    comment, section, *_, key = block.splitlines()
     for name in SERVERS.keys() & re.findall(r"\w+", comment):
-        file = site.machines[name].root / "etc/smtpmesh/node.toml"
-        text = file.read_text()
-        if section == "[mesh]":
-            file.write_text(re.sub(r"(?m)^\[mesh\].*\n", f"{section}\n{keys}", text))
-        else:
-            file.write_text(f"{text}\n{section}\n{keys}")
+        file = site.machines[name].root / "etc/smtpmesh" / comment.split()[2]
+        file.write_text(re.sub(rf"(?m)^{re.escape(section)}.*\n", f"{section}\n{key}\n", file.read_text()))

@@ -21,7 +21,7 @@ from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.admin.client.health import NodeState, merge_answers
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample
-from smtp_edge.base.monitoring.findings import CRITICAL, DNS_SUBJECT, WARNING, Cause, Finding
+from smtp_edge.base.monitoring.findings import CRITICAL, DNS_SUBJECT, WARNING, Cause, Finding, Variant
 from smtp_edge.cli import cli
 from smtp_edge.control.health.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
 from smtp_edge.control.health.judge import judge
@@ -325,3 +325,11 @@ def test_closing_the_link_to_a_machine_is_advised_only_if_no_worker_is_reachable
     first = replace(second, name="hq-1", link_fault=fault, link_down_s=60 if fault else 0)
     (finding,) = judge(HealthInputs(name=NODE, members=[first, second]))
     assert advice in finding.advice
+
+
+@pytest.mark.parametrize("has_firewall", [False, True])
+@pytest.mark.parametrize("variant", [Variant.USUAL, Variant.NEVER_ANSWERED])
+def test_a_server_that_has_never_answered_names_the_link_in_a_mesh(variant: Variant, has_firewall: bool) -> None:
+    outage = Finding(Cause.SERVER_OUT, "the mail store", WARNING, "the mail store is out", variant=variant)
+    (finding,) = judge(HealthInputs(name=NODE, problems=[outage], **three(names_closed_links=has_firewall)))
+    assert (f"the link from {NODE} to it" in finding.text) == (has_firewall and variant is Variant.NEVER_ANSWERED)

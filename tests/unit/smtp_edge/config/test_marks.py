@@ -10,6 +10,7 @@ FOR_ALL_PROTOCOLS = [
     "name",
     "provider",
     "region",
+    "reached_by",
     "elsewhere",
     "protocol",
     "tls_ca",

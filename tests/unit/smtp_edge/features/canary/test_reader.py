@@ -44,3 +44,33 @@ async def test_the_pause_doubles_after_each_error_and_is_longest_after_a_refused
         await reading.run()
     assert pauses == [15, 15, 30, 60, 120, 240, 300, 300, 15, 300]
     assert timed == [False, True, False]
+
+
+async def test_a_failure_is_a_finding_only_while_no_other_node_can_read(monkeypatch):
+    async def visit(*_):
+        raise MailboxError("timed out")
+
+    async def sleep(_):
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(Mailbox, "visit", visit)
+    monkeypatch.setattr(reader, "asyncio", SimpleNamespace(sleep=sleep))
+    outbound = SimpleNamespace(files=SimpleNamespace(create_context=print, find_password=str))
+    canary = CanarySettings(imap="imap://127.0.0.1", password_file=Path("password"))
+    problems = Problems()
+    reading = reader.MailboxReader(outbound, problems, print, bool, lambda: datetime.now(UTC))
+    reading.configure(SimpleNamespace(canary=canary, smart_host=()))
+    reading.is_wanted = True
+    reading.note_others(can_read=True)
+    with pytest.raises(asyncio.CancelledError):
+        await reading.run()
+    assert not reading.can_read
+    assert not problems.current()
+    reading.note_others(can_read=False)
+    assert [problem.cause for problem in problems.current()] == ["canary-mailbox"]
+
+
+def test_a_node_does_not_offer_to_read_a_mailbox_that_is_elsewhere():
+    reading = reader.MailboxReader(None, Problems(), print, bool, lambda: datetime.now(UTC))
+    reading.configure(SimpleNamespace(canary=CanarySettings(imap="imap://127.0.0.1", elsewhere=True)))
+    assert not reading.can_read

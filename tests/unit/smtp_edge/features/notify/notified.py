@@ -17,6 +17,7 @@ class Receiver:
         self.times = []
         self.senders = []
         self.failing = set()
+        self.failed = []
         self.reply_s = 3
         self._mesh = mesh
         self._path = folder / "notify.urls"
@@ -52,6 +53,7 @@ class Receiver:
 
     async def _take(self, sender, notice):
         if sender in self.failing:
+            self.failed.append(sender)
             await asyncio.sleep(30)
             return "no answer"
         self.notices.append(notice)
