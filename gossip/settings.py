@@ -9,11 +9,13 @@ from dataclasses import dataclass
 
 ABSTRACT_SCHEME = "unix-abstract:"
 """How the address of a tunnel's entrance begins. It is gRPC's scheme for a socket in Linux's abstract namespace."""
+DELAY_MAX_S = 30.0
+"""The most time that a call gets for its path, on top of its own time limit. That suffices for four links of 750 ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """The settings of gossip. The first five come from the node, and the others are fixed."""
+    """The settings of gossip. The first six come from the node, and the others are fixed."""
 
     listen: str = "127.0.0.1:0"
     advertise: str = ""
@@ -22,6 +24,8 @@ class GossipSettings:
     """The nodes that are not asked for memos at the start. Afterwards, `NodeInfo.no_direct_link` applies."""
     authority_port: int = 0
     """The port of the certificate authority on a member's machine, to which tunnels may lead."""
+    forward_calls: bool = False
+    """Whether the node forwards calls at its start. Afterwards, `NodeInfo.forwards_calls` applies."""
 
     hello_s: float = 1.0
     silence_min_s: float = 3.0

@@ -225,6 +225,12 @@ class LinkStateDatabase:
         payload = held.record.payload if held is not None else None
         return payload.peers if isinstance(payload, Sessions) else ()
 
+    def round_trips_ms(self, node_id: NodeId) -> dict[NodeId, int]:
+        """Return the round trips that a node's SESSIONS record gives, by peer."""
+        held = self._held.get(Key(node_id, Kind.SESSIONS))
+        payload = held.record.payload if held is not None else None
+        return dict(zip(payload.peers, payload.round_trips_ms, strict=False)) if isinstance(payload, Sessions) else {}
+
     def notices(self) -> list[tuple[NodeId, Notices]]:
         """Return all NOTICES payloads, sorted by origin."""
         payloads = [(key.origin, held.record.payload) for key, held in self._held.items() if key.kind == Kind.NOTICES]

@@ -284,6 +284,11 @@ class Machine:
         self.roster.update(self.is_away, now, wall)
         self.roster.prune(self.notices.is_removed)
 
+    def advertise_round_trips(self, now: float, wall: int) -> Effects:
+        """Advertise how long the round trips of this node's sessions take, so that tunnels get time for them."""
+        self._sessions.advertise_round_trips(now)
+        return self._finish(Effects(), now, wall)
+
     def report_duplicated(self, nodes: tuple[NodeId, ...], now: float, wall: int) -> Effects:
         """Advertise the members whose key this node has seen on two machines."""
         if nodes == self.notices.duplicated:

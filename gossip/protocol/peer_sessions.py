@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossip.linkstate import Kind, NodeId, Sessions
-from gossip.protocol.advertised import AdvertisedSessions
+from gossip.protocol.advertised import AdvertisedSessions, round_up_trip
 from gossip.protocol.database import LinkStateDatabase
 from gossip.protocol.dialing import Contacts
 from gossip.protocol.effects import Effects, PeerChange
@@ -62,6 +62,7 @@ class PeerSessions:
         self._neighbourhood = neighbourhood
         self.by_peer = by_peer
         self.advertised = AdvertisedSessions()
+        self._round_trips_ms: dict[NodeId, int] = {}
 
     def resume(self, peers: Sequence[NodeId], now: float) -> None:
         """Create sessions that have been up for a while. For simulators."""
@@ -91,7 +92,21 @@ class PeerSessions:
         shown = self.advertised.update(up, self._contacts.lingering(), now)
         withdrawn = self._origination.advertised_sessions() - shown
         calm = all(peer in self.by_peer for peer in withdrawn)  # no longer needed, but still working
-        self._origination.publish(Kind.SESSIONS, [Sessions(tuple(sorted(shown)))], now, calm=calm)
+        peers = tuple(sorted(shown))
+        round_trips_ms = tuple(self._round_trips_ms.get(peer, 0) for peer in peers)
+        payload = Sessions(peers, round_trips_ms if any(round_trips_ms) else ())
+        self._origination.publish(Kind.SESSIONS, [payload], now, calm=calm)
+
+    def advertise_round_trips(self, now: float) -> None:
+        """Schedule a SESSIONS record if the round trip of a session has changed much."""
+        round_trips_ms = {
+            peer: round_up_trip(session.round_trip_s * 1000, self._round_trips_ms.get(peer, 0))
+            for peer, session in self.by_peer.items()
+            if session.round_trip_s is not None
+        }
+        if round_trips_ms != self._round_trips_ms:
+            self._round_trips_ms = round_trips_ms
+            self.advertise(now)
 
     def _is_wanted(self, peer: NodeId, session: GossipSession) -> bool:
         """Return True if either end regards the other as its neighbour, or may do so."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -76,6 +76,7 @@ class PeerStream:
                 self.on_open()
 
 
+PORT_MAX = 65_535
 FRAME_BYTES_MAX = 4 * 1024 * 1024
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.enable_http_proxy", 0),  # otherwise `https_proxy` would apply to traffic within the cluster
@@ -86,15 +87,25 @@ OPTIONS: list[tuple[str, Any]] = [
 """The gRPC options of both client and server."""
 SILENCE_OPTIONS = {"grpc.server_handshake_timeout_ms": 20_000, "grpc.max_connection_idle_ms": 60_000}
 """The options with which a server closes a connection that has no call. By default it would stay open for hours."""
+WINDOW_OPTIONS = {"grpc.http2.bdp_probe": 0, "grpc.http2.lookahead_bytes": 1024 * 1024}
+"""The options that bound what is buffered for a call that is not read. gRPC would let it grow with the link's speed."""
 BALANCER_OPTIONS = {"grpc.initial_reconnect_backoff_ms": 100, "grpc.max_reconnect_backoff_ms": 100}
 """The options with which a channel reconnects quickly, until a load balancer leads it to the node that it expects."""
+
+
+class EntranceAddress(str):
+    """The local socket at which a tunnel begins. Any other address is a host and a port, whatever its text is."""
+
+    __slots__ = ()
 
 
 async def look_up(seed: str) -> list[str]:
     """Return `IP:PORT` for each address of `HOST:PORT`, or nothing if the name cannot be resolved."""
     host, _, port = seed.rpartition(":")
+    if not (port.isascii() and port.isdigit() and int(port) <= PORT_MAX):
+        return []
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
     hosts = (str(address[0]) for *_, address in found)
@@ -129,14 +140,18 @@ def open_channel(
     address: str,
     *,
     receive_bytes_max: int = FRAME_BYTES_MAX,
-    is_balancer: bool = False,
+    options: Mapping[str, int] | None = None,
 ) -> grpc.aio.Channel:
-    """Open a channel to an address, where the server must present the certificate of `node`."""
+    """Open a channel to an address, where the server must present the certificate of `node`.
+
+    A member chooses the address that it advertises, so gRPC must not read a scheme such as `unix:` in it.
+    """
     credentials = grpc.ssl_channel_credentials(identity.ca_pem, identity.key_pem, identity.certificate_pem)
     own = {"grpc.ssl_target_name_override": server_name(node), "grpc.max_receive_message_length": receive_bytes_max}
-    if is_balancer:
-        own.update(BALANCER_OPTIONS)
-    return grpc.aio.secure_channel(address, credentials, options=list((dict(OPTIONS) | own).items()))
+    target = str(address) if isinstance(address, EntranceAddress) else f"dns:///{address}"
+    return grpc.aio.secure_channel(
+        target, credentials, options=list({**dict(OPTIONS), **own, **(options or {})}.items())
+    )
 
 
 @asynccontextmanager
@@ -147,7 +162,8 @@ async def open_stream(
 
     Raises grpc.aio.AioRpcError if the peer refuses the session, and TimeoutError if it does not answer.
     """
-    async with open_channel(identity, member.node_id, address, is_balancer=is_balancer) as channel:
+    options = BALANCER_OPTIONS if is_balancer else None
+    async with open_channel(identity, member.node_id, address, options=options) as channel:
         async with asyncio.timeout(timeout_s):
             await channel.channel_ready()
         stream = PeerStream(member.node_id, member.name, dialled=True, not_after=member.not_after)

@@ -27,15 +27,15 @@ from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, GossipStats
-from gossip.transport.client import OPTIONS, SILENCE_OPTIONS, fetch_certificate, look_up, open_channel
+from gossip.transport.client import fetch_certificate, look_up, open_channel
 from gossip.transport.duplicate_identity import INSTANCE_BITS
 from gossip.transport.grpc_log import Repeats
+from gossip.transport.listener import Listener
 from gossip.transport.local_member import Gossip
 from gossip.transport.memos import KeptMemos, write_memo
 from gossip.transport.peer_streams import PeerStreams
 from gossip.transport.recall import Recalled, recall
 from gossip.transport.seeds import Seeds
-from gossip.transport.server_certificates import ServerCertificates
 from gossip.transport.state_file import SavedState, encode_state, load_state, save_state
 from gossip.transport.tunnels.entrances import Entrances
 from gossip.transport.tunnels.service import TunnelService
@@ -118,10 +118,6 @@ STATE_EVENTS = frozenset(
 """The gossip events that can change the state of a member."""
 
 
-class GossipError(Exception):
-    """Gossip cannot start. The message says why."""
-
-
 class GossipService(Gossip):
     """Runs gossip for one node: advertises the node's state, and reports that of the other members.
 
@@ -153,12 +149,11 @@ class GossipService(Gossip):
         self._on_session = on_session
         self._on_event = on_event
         self._reports = ChangeReports(lambda: self._on_change(self.snapshot()))
-        self._server: grpc.aio.Server | None = None
+        self._listener = Listener(identity, self._add_services)
         self._save_at = 0.0
         self._saving: asyncio.Future[None] | None = None
         self._dial_absent_at = 0.0
         self._warned_at = datetime.min.replace(tzinfo=UTC)
-        self._bound = ""
         self._repeats = Repeats()
         self._seeds = Seeds(settings, random.Random())
         state = load_state(state_path)
@@ -190,29 +185,21 @@ class GossipService(Gossip):
             on_event=lambda event: self._on_event(event),
         )
         dialler = Dialler(identity, self._machine, settings.authority_port)
-        self._entrances = Entrances(identity.node_id, self._machine, dialler)
+        self._entrances = Entrances(self._machine, dialler)
         self._tunnels = TunnelService(self, dialler)
         self._restore(state)
 
     # -- life ----------------------------------------------------------------------------------------------------------
 
     async def start(self) -> str:
-        credentials = ServerCertificates(self._identity).credentials()
-        self._server = grpc.aio.server(options=[*OPTIONS, *SILENCE_OPTIONS.items()])
-        pb_grpc.add_GossipServicer_to_server(self._streams, self._server)
-        pb_grpc.add_TunnelsServicer_to_server(self._tunnels, self._server)
-        self._add_calls(self._server)
-        host, _, port_wanted = self._settings.listen.rpartition(":")
-        try:
-            port = self._server.add_secure_port(self._settings.listen, credentials)
-        except RuntimeError:
-            port = 0
-        if port == 0:
-            raise GossipError(f"cannot listen on {self._settings.listen}: is the port {port_wanted} in use?")
-        await self._server.start()
+        await self._listener.start(self._settings.listen, fixed_window=self._settings.forward_calls)
         save_state(self._state_path, self._encode_state())
-        self._bound = f"{host}:{port}"
-        return self._bound
+        return self._listener.address
+
+    def _add_services(self, server: grpc.aio.Server) -> None:
+        pb_grpc.add_GossipServicer_to_server(self._streams, server)
+        pb_grpc.add_TunnelsServicer_to_server(self._tunnels, server)
+        self._add_calls(server)
 
     async def stop(self) -> None:
         self._streams.stopping = True
@@ -220,8 +207,7 @@ class GossipService(Gossip):
         self._apply(partial(self._machine.leave, tuple(self._find_waiting())))
         await self._streams.leave()
         await self._entrances.close()
-        if self._server is not None:
-            await self._server.stop(0)
+        await self._listener.stop()
         if self._saving is not None:
             await self._saving
         save_state(self._state_path, self._encode_state())
@@ -270,7 +256,7 @@ class GossipService(Gossip):
         return not self._machine.synced and bool(self._seeds.addresses or self._view.known_peers())
 
     def list_unmet_seeds(self) -> list[str]:
-        self._unmet_seeds -= {self._bound, *self._seeds.met}  # a member may advertise another address
+        self._unmet_seeds -= {self._listener.address, *self._seeds.met}  # a member may advertise another address
         return super().list_unmet_seeds()
 
     async def find_member(self, address: str) -> NodeId:
@@ -281,6 +267,9 @@ class GossipService(Gossip):
 
     def is_distant(self, node: NodeId) -> bool:
         return self._entrances.is_distant(node)
+
+    def estimate_delay_s(self, node: NodeId) -> float:
+        return self._entrances.estimate_delay_s(node)
 
     def explain_no_tunnel(self, node: NodeId) -> str:
         return self._entrances.explain(node)
@@ -315,10 +304,13 @@ class GossipService(Gossip):
 
     async def _run_once(self) -> None:
         """Do the periodic work that is due, and then wait until more is due or a stream changes."""
+        if self._tunnels.is_enabled:
+            await self._listener.fix_window()
+            self._apply(self._machine.advertise_round_trips)
         now = time.monotonic()
         self._act(self._machine.on_timer(now, int(time.time())))
         self._act(self._machine.report_duplicated(self._streams.duplicates.duplicated(now), now, int(time.time())))
-        self._streams.dial_seeds(self._bound, now)
+        self._streams.dial_seeds(self._listener.address, now)
         self._streams.end_expired()
         if now >= self._dial_absent_at:
             self._dial_absent_at = now + self._settings.silent_node_s

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from gossip.pki.identity import IdentityError
 from gossip.pki.revocation import RevocationError
-from gossip.transport.service import GossipError
+from gossip.transport.listener import GossipError
 from smtp_edge.auth.api import AuthError
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.overrides_file import OrdersError

@@ -6,5 +6,6 @@ caller's own certificate, and decides as it does for a direct call. Manual: docs
     paths       chooses the nodes through which a tunnel leads
     streams     opens a tunnel along a path, and copies its bytes
     entrances   the caller's side: a local socket for each member, to which gRPC connects
+    stalls      finds the tunnels that must be closed because too many are not read
     service     the side of a node in between, with its checks and bounds
 """

@@ -20,11 +20,12 @@ from functools import partial
 from gossip.linkstate import NodeId
 from gossip.protocol.machine import Machine
 from gossip.settings import ABSTRACT_SCHEME
-from gossip.transport.tunnels.paths import Network, Path
+from gossip.transport.client import EntranceAddress
+from gossip.transport.tunnels.paths import Path, compute_delay_s
 from gossip.transport.tunnels.streams import Dialler, Stream, TunnelError, copy_both_ways, wrap_socket
 
 DIRECT_S = 0.8
-"""How long a member may take to answer a direct dial before a tunnel is used. A vote on copies has 2 seconds in all."""
+"""How long a member may take to answer a direct dial, besides the time on the link, before a tunnel is used."""
 CLOSED_S = 60.0
 """After a direct dial has failed, calls to that member take a tunnel at once for this long, unless that fails."""
 _CREDENTIALS = struct.Struct("iII")
@@ -45,8 +46,7 @@ class _Target:
 class Entrances:
     """The tunnels that one node opens. It keeps at most two sockets and one record for each member that it has met."""
 
-    def __init__(self, node_id: NodeId, machine: Machine, dialler: Dialler) -> None:
-        self._node_id = node_id
+    def __init__(self, machine: Machine, dialler: Dialler) -> None:
         self._machine = machine
         self._dialler = dialler
         self._targets: dict[NodeId, _Target] = {}
@@ -57,7 +57,7 @@ class Entrances:
     async def find_address(self, node: NodeId, address: str) -> str:
         """Return the address of a member, or that of its entrance if the link is declared closed or a dial fails."""
         if self._machine.may_dial(node):
-            if not self._may_have_path(node):
+            if not (self._may_have_path(node) and self._dialler.read_network().list_paths(node)):
                 return address
             if not self._has_failed(node) and await self._try_direct(node, address):
                 return address
@@ -65,7 +65,7 @@ class Entrances:
 
     async def list_authorities(self) -> dict[str, str]:
         """Return the entrance to the authority's port of each machine that a tunnel may reach, with a node's name."""
-        infos = self._read_network().infos
+        infos = self._dialler.read_network().infos
         machines = {info.machine or info.name: node for node, info in infos.items() if self._may_have_path(node)}
         return {await self._listen(node, to_authority=True): name for name, node in machines.items()}
 
@@ -75,9 +75,20 @@ class Entrances:
             return True
         return self._machine.session(node) is None and self._may_have_path(node)
 
+    def estimate_delay_s(self, node: NodeId) -> float:
+        """Return the time that a first call to a member spends on the links of its path."""
+        session = self._machine.session(node)
+        if session is not None and not self.is_distant(node):
+            return compute_delay_s(session.round_trip_s or 0.0)
+        network = self._dialler.read_network()
+        paths = network.list_paths(node)
+        if self._machine.may_dial(node):
+            paths.append((node,))
+        return max(map(network.estimate_delay_s, paths), default=0.0)
+
     def explain(self, node: NodeId) -> str:
         """Return why no tunnel leads to a member, or an empty string if no path could exist."""
-        if names := self._read_network().list_obstacles(node):
+        if names := self._dialler.read_network().list_obstacles(node):
             return f"mesh.forward_calls is not set at {' and '.join(names)}"
         return self._targets.get(node, _Target()).failure
 
@@ -100,21 +111,13 @@ class Entrances:
 
     async def _try_direct(self, node: NodeId, address: str) -> bool:
         """Return True if a member answers at its address, and otherwise remember that it has not."""
+        delay_s = self._dialler.read_network().estimate_delay_s((node,))
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DIRECT_S):
+            async with asyncio.timeout(DIRECT_S + delay_s / 2):  # half of a call's round trips suffice for this
                 if await self._dialler.locate(node, address) is not None:
                     return True
         self._targets.setdefault(node, _Target()).closed_until = time.monotonic() + CLOSED_S
         return False
-
-    def _read_network(self) -> Network:
-        machine = self._machine
-        running = {node: self._dialler.find_running(node) for node in machine.database.nodes()}
-        running[self._node_id] = machine.database.info(self._node_id)
-        infos = {node: info for node, info in running.items() if info is not None}
-        sessions = {node: set(machine.database.sessions(node)) for node in infos}
-        sessions[self._node_id] = set(machine.peers())  # its own record may still be held back by its rate limit
-        return Network(self._node_id, infos if self._node_id in infos else {}, sessions)
 
     async def _listen(self, node: NodeId, *, to_authority: bool) -> str:
         """Return the address of an entrance, which is opened when it is first needed."""
@@ -124,7 +127,7 @@ class Entrances:
             listener = socket.socket(socket.AF_UNIX)
             listener.bind(f"\0{name}")
             listener.listen()
-            self._addresses[key] = ABSTRACT_SCHEME + name
+            self._addresses[key] = EntranceAddress(ABSTRACT_SCHEME + name)
             accept = partial(self._accept, node, to_authority)
             self._servers.append(await asyncio.start_unix_server(accept, sock=listener))
         return self._addresses[key]
@@ -149,7 +152,7 @@ class Entrances:
         # Most machines have no authority, which says nothing about other calls.
         target = _Target() if to_authority else self._targets.setdefault(node, _Target())
         failures = []
-        network = self._read_network()
+        network = self._dialler.read_network()
         paths = network.list_paths(node)
         for path in sorted(paths, key=lambda path: (not network.follows_sessions(path), path != target.path)):
             is_whole = partial(self._is_whole, path, had_sessions=network.follows_sessions(path))
@@ -166,6 +169,6 @@ class Entrances:
 
     def _is_whole(self, path: Path, *, had_sessions: bool) -> bool:
         """Return False if a node of a path is away, or a link has lost its session. TCP may not notice for long."""
-        if had_sessions and not self._read_network().follows_sessions(path):
+        if had_sessions and not self._dialler.read_network().follows_sessions(path):
             return False
         return all(map(self._dialler.find_running, path))

@@ -1,4 +1,4 @@
-"""Chooses the nodes through which a tunnel leads to a member. This module does no I/O.
+"""Chooses the nodes through which a tunnel leads to a member, and the time for that path. This module does no I/O.
 
 A gossip session between two nodes shows that they have a link. Its absence shows little, because a node in a large
 cluster has sessions with only a few others. So a link without a session is tried too, but later.
@@ -7,10 +7,11 @@ cluster has sessions with only a few others. So a link without a session is trie
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 from gossip.linkstate import NodeId, NodeInfo
+from gossip.settings import DELAY_MAX_S
 
 FORWARDERS_MAX = 3
 """Most nodes between the two ends of a tunnel."""
@@ -18,9 +19,16 @@ PATHS_MAX = 3
 """Most paths that are tried for one connection."""
 UNPROVEN_COST = FORWARDERS_MAX + 2
 """The cost of a link without a session. Any path along sessions costs less, since each of its links costs 1."""
+ROUND_TRIPS_OF_CALL = 8
+"""About four round trips of each link open a tunnel. Three more of the whole path connect through it, and call."""
 
 Path = tuple[NodeId, ...]
 """The nodes of a tunnel after the one that opens it. The last is the target."""
+
+
+def compute_delay_s(round_trip_s: float) -> float:
+    """Return the time that a first call spends on a path with this round trip."""
+    return min(ROUND_TRIPS_OF_CALL * round_trip_s, DELAY_MAX_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +38,8 @@ class Network:
     own: NodeId
     infos: Mapping[NodeId, NodeInfo]
     sessions: Mapping[NodeId, Collection[NodeId]]
+    round_trips_s: Mapping[frozenset[NodeId], float] = field(default_factory=dict)
+    """The round trips of the links for which one is known."""
 
     def list_paths(self, target: NodeId) -> list[Path]:
         """Return the paths to a member through nodes that forward calls, the most promising first."""
@@ -46,6 +56,18 @@ class Network:
     def follows_sessions(self, path: Path) -> bool:
         """Return True if each link of a path has a gossip session."""
         return all(other in self.sessions.get(one, ()) for one, other in pairwise((self.own, *path)))
+
+    def estimate_delay_s(self, path: Path) -> float:
+        """Return the time that a first call along a path spends on its links.
+
+        A link without a session counts like the longest one that is known.
+        """
+        longest_s = max(self.round_trips_s.values(), default=0.0)
+        round_trip_s = sum(
+            self.round_trips_s.get(frozenset((one, other)), 0.0 if other in self.sessions.get(one, ()) else longest_s)
+            for one, other in pairwise((self.own, *path))
+        )
+        return compute_delay_s(round_trip_s)
 
     def _search(self, target: NodeId, forwarders: Collection[NodeId]) -> list[Path]:
         """Return the cheapest path to a member for each of the `forwarders` that can be its last, by their cost."""

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
+from functools import partial
 from typing import Any, NoReturn
 
 import grpc
@@ -19,7 +20,8 @@ from gossip.linkstate import NodeId
 from gossip.transport.grpc_log import Repeats
 from gossip.transport.local_member import Gossip
 from gossip.transport.tunnels.paths import FORWARDERS_MAX
-from gossip.transport.tunnels.streams import BROKEN, HOP_S, Dialler, TunnelError, copy_both_ways, wrap_call
+from gossip.transport.tunnels.stalls import Stalls
+from gossip.transport.tunnels.streams import BROKEN, HOP_S, Dialler, Stream, TunnelError, copy_both_ways, wrap_call
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
@@ -27,8 +29,8 @@ log = structlog.get_logger()
 
 TUNNELS_MAX = 512
 """Most tunnels that a node carries at one time. Each needs two open files."""
-TUNNELS_OF_CALLER_MAX = 128
-"""Most of them that one member may have opened, so that it cannot keep the others out."""
+TUNNELS_OF_CALLER_MAX = 48
+"""Most of them that one member may have opened, so that it can neither keep the others out nor fill the memory."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -42,6 +44,7 @@ class TunnelService(pb_grpc.TunnelsServicer):
         self._gossip = gossip
         self._dialler = dialler
         self._counts: Counter[NodeId] = Counter()
+        self._stalls = Stalls()
         self._repeats = Repeats()
 
     async def Open(self, _frames: object, context: Context) -> None:  # type: ignore[override]
@@ -76,17 +79,24 @@ class TunnelService(pb_grpc.TunnelsServicer):
         path = tuple(map(NodeId, request.path))
         name_of = self._gossip.name_of
 
-        def may_go_on() -> bool:
+        def may_go_on(*ends: Stream) -> bool:
+            if any(end in ends for end in self._stalls.list_excess()):
+                if self._repeats.is_new((caller, path[-1], "stalled"), time.monotonic()):
+                    # Event gossip.tunnel_stalled: A tunnel was closed because too many are not read at their ends.
+                    log.warning("gossip.tunnel_stalled", caller=name_of(caller), peer=name_of(path[-1]))
+                return False
             is_allowed = self.is_enabled and not self._gossip.is_revoked(caller)
             return is_allowed and all(map(self._dialler.find_running, path))
 
+        await self._dialler.check_address(path[0])
         async with self._dialler.connect(path, to_authority=request.to_authority) as onward:
             if self._repeats.is_new((caller, path[-1]), time.monotonic()):
                 # Event gossip.tunnel_opened: This node forwards calls from one member to another. Repeats are left out.
                 log.info("gossip.tunnel_opened", caller=name_of(caller), peer=name_of(path[-1]))
             with contextlib.suppress(*BROKEN):
                 await context.write(pb.TunnelFrame())
-                await copy_both_ways(wrap_call(context), onward, may_go_on)
+                ends = self._stalls.watch(wrap_call(context)), self._stalls.watch(onward)
+                await copy_both_ways(*ends, partial(may_go_on, *ends))
 
     async def _refuse(self, context: Context, caller: NodeId, code: grpc.StatusCode, reason: str) -> NoReturn:
         if self._repeats.is_new((caller, code), time.monotonic()):

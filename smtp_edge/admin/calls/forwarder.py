@@ -15,7 +15,7 @@ import grpc
 
 from gossip.linkstate import NodeId
 from gossip.status import MemberState, MemberStatus
-from gossip.transport.client import open_channel
+from gossip.transport.client import EntranceAddress, open_channel
 from smtp_edge.admin.client.connection import (
     RESPONSE_BYTES_MAX,
     SERVICE,
@@ -27,7 +27,7 @@ from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 CONNECT_S = 2.0
-"""How long a member may take to accept a connection."""
+"""How long a member may take to accept a connection, besides the time on the path."""
 WATCH_S = 0.25
 """How often a waiting call checks whether gossip has given up on the member."""
 HEARD_WAIT_S = 3.0
@@ -99,8 +99,6 @@ class Forwarder:
         gossip = self._node.gossip
         if not await self._is_running(peer, began):
             return pb.ForwardResponse(code="UNAVAILABLE", reason=fault)
-        if not gossip.may_dial(peer):
-            fault = "the direct link is declared closed"
         causes = ", and ".join(filter(None, (fault, gossip.explain_no_tunnel(peer))))
         reason = (
             f"runs, but cannot be asked from here: {causes}; run the command on that node or on one that reaches it"
@@ -168,6 +166,7 @@ class Forwarder:
         opened_with = (address, member.epoch, member.state, identity.certificate_pem, identity.ca_pem)
         idle = self._idle.pop(peer, None)
         channel = None
+        dialled = address
         if idle is not None:
             # A channel that reconnects does not look up the host name again, although the member may have moved.
             if idle.opened_with == opened_with and idle.channel.get_state() is grpc.ChannelConnectivity.READY:
@@ -177,13 +176,14 @@ class Forwarder:
         if channel is None:
             dialled = await self._node.gossip.find_address(peer, address)
             channel = open_channel(identity, peer, dialled, receive_bytes_max=RESPONSE_BYTES_MAX)
+        delay_s = self._node.gossip.estimate_delay_s(peer)
         timeout_s = min(request.timeout_s, CALL_MAX_S) if request.timeout_s > 0 else TIMEOUT_S
         reusable = False
         try:
-            await _connect(channel, address)
+            await self._connect(channel, member, CONNECT_S + delay_s, is_tunnel=isinstance(dialled, EntranceAddress))
             method: Any = channel.unary_unary(f"/{SERVICE}/{request.method}", None, None)
             reusable = True
-            return bytes(await method(request.request, timeout=timeout_s, metadata=metadata))
+            return bytes(await method(request.request, timeout=timeout_s + delay_s, metadata=metadata))
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 reusable = False  # its packets may be dropped
@@ -198,14 +198,31 @@ class Forwarder:
             else:
                 await channel.close(None)
 
+    async def _connect(
+        self, channel: grpc.aio.Channel, member: MemberStatus, timeout_s: float, *, is_tunnel: bool
+    ) -> None:
+        """Wait until a channel is connected. Raises NoConnectionError, which says what was tried."""
+        address = member.gossip_address
+        try:
+            if await _await_ready(channel, timeout_s):
+                return
+            direct_fault = f"cannot connect to {address}"
+            tunnel_fault = ""  # gossip knows why
+        except TimeoutError:
+            direct_fault = f"no answer from {address} within {duration(timeout_s)}"
+            tunnel_fault = f"no answer came through other nodes within {duration(timeout_s)}"
+        if not is_tunnel:
+            raise NoConnectionError(direct_fault)
+        is_open = self._node.gossip.may_dial(member.node_id)
+        direct_fault = f"cannot connect to {address}" if is_open else "the direct link is declared closed"
+        raise NoConnectionError(", and ".join(filter(None, (direct_fault, tunnel_fault))))
 
-async def _connect(channel: grpc.aio.Channel, address: str) -> None:
-    """Wait until a channel is connected. Raises NoConnectionError as soon as one attempt has failed."""
-    try:
-        async with asyncio.timeout(CONNECT_S):
-            while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
-                if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                    raise NoConnectionError(f"cannot connect to {address}")
-                await channel.wait_for_state_change(state)
-    except TimeoutError:
-        raise NoConnectionError(f"no answer from {address} within {duration(CONNECT_S)}") from None
+
+async def _await_ready(channel: grpc.aio.Channel, timeout_s: float) -> bool:
+    """Wait until a channel is connected. Return False as soon as one attempt has failed. Raises TimeoutError."""
+    async with asyncio.timeout(timeout_s):
+        while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+            if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                return False
+            await channel.wait_for_state_change(state)
+    return True

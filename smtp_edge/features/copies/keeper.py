@@ -73,6 +73,7 @@ from smtp_edge.features.copies.states import (
     compute_lease_expiry,
     decide_takeover,
     find_presence,
+    has_stayed_dead,
     is_away,
     is_dead,
 )
@@ -482,7 +483,8 @@ class Keeper:
             waiting = await self._store.find_waiting([queue_id for queue_id, _ in taken])
             # A message that the owner has taken back has one adoption more there than here.
             question = pb.Transfers(adoptions={key: count + 1 for key, count in taken if key in waiting})
-            async with asyncio.timeout(READOPTION_TIMEOUT_S), self._cluster.connect(owner) as connection:
+            timeout_s = READOPTION_TIMEOUT_S + self._cluster.estimate_delay_s(owner)
+            async with asyncio.timeout(timeout_s), self._cluster.connect(owner) as connection:
                 return waiting <= set((await connection.find_transfers(question)).newer)
         return False
 
@@ -660,6 +662,7 @@ class Keeper:
     async def _run_round(self, replica: _ReplicaFile, owner: NodeId, presence: Presence) -> None:
         """Ask the owner or the witnesses, and carry out the verdict unless the owner has come back meanwhile."""
         sessions_count = replica.sessions_count
+        asked_at = _now()
         if presence is Presence.REACHABLE:
             verdict = await self._decide_with_owner(replica)
         else:
@@ -668,7 +671,7 @@ class Keeper:
         async with replica.lock:
             if replica.sessions_count != sessions_count:
                 return
-            if presence is Presence.DEAD and not is_dead(self._cluster.membership(), owner):
+            if presence is Presence.DEAD and not has_stayed_dead(self._cluster.membership(), owner, _now() - asked_at):
                 return
             await self._carry_out(replica, verdict)
 

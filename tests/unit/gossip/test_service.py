@@ -18,8 +18,8 @@ from gossip.pki.identity import Authority, Identity
 from gossip.settings import GossipSettings
 from gossip.transport import peer_streams, seeds
 from gossip.transport.client import open_stream
+from gossip.transport.listener import GossipError
 from gossip.transport.server_certificates import ServerCertificates
-from gossip.transport.service import GossipError
 from smtp_edge.testing.ports import find_port
 from tests.unit.gossip.loopback_nodes import Node, running, three
 from tests.waiting import LIMIT_S, until

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import socket
 from datetime import UTC, datetime
 
 import grpc
@@ -11,10 +12,12 @@ import pytest
 
 from gossip.linkstate import NodeInfo
 from gossip.pki.identity import Authority, Identity
+from gossip.protocol import peer_sessions
+from gossip.protocol.advertised import round_up_trip
 from gossip.settings import ABSTRACT_SCHEME
 from gossip.status import MemberState
 from gossip.transport.client import open_channel
-from gossip.transport.tunnels import service, streams
+from gossip.transport.tunnels import service, stalls, streams
 from gossip.transport.tunnels.paths import Network
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
@@ -61,12 +64,13 @@ async def open_chain(folder, authority, count=3, *, forwards=True, authority_por
     for number, name in enumerate(names):
         node = Node(folder, authority, name, join=(nodes[-1].address,) if nodes else ())
         node.settings = dataclasses.replace(node.settings, authority_port=authority_port)
+        node.settings = dataclasses.replace(node.settings, forward_calls=forwards and 0 < number < count - 1)
         node.service = node.build()
         offer_whoami(node)
         node.address = await node.service.start()
         distant = tuple(other for index, other in enumerate(names) if abs(index - number) > 1)
         node.info = NodeInfo(name, node.address, "127.0.0.1:1", no_direct_link=distant)
-        publish(node, forwards_calls=forwards and 0 < number < count - 1)
+        publish(node, forwards_calls=node.settings.forward_calls)
         nodes.append(node)
     async with running(*nodes):
         await await_infos(nodes)
@@ -128,6 +132,20 @@ async def test_without_the_key_nothing_is_forwarded_and_the_node_is_named(tmp_pa
         with pytest.raises(grpc.aio.AioRpcError):
             await ask_who(first, last)
         assert first.service.explain_no_tunnel(last.identity.node_id) == "mesh.forward_calls is not set at n1"
+
+
+@pytest.mark.slow
+async def test_a_node_that_begins_to_forward_gets_a_fixed_window_and_keeps_its_sessions(tmp_path, authority):
+    async with open_chain(tmp_path, authority, forwards=False) as nodes:
+        first, middle, last = nodes
+        machine = middle.service._machine
+        await until(lambda: len(machine.peers()) == 2)
+        sessions = [id(machine.session(peer)) for peer in machine.peers()]
+        publish(middle, forwards_calls=True)
+        await until(lambda: middle.service._listener._has_fixed_window)
+        await await_infos(nodes)
+        assert await ask_who(first, last) == b"n0"
+        assert [id(machine.session(peer)) for peer in machine.peers()] == sessions
 
 
 @pytest.mark.slow
@@ -199,7 +217,7 @@ async def test_a_tunnel_ends_when_a_link_on_its_path_loses_its_session(tmp_path,
     async with open_chain(tmp_path, authority) as (first, middle, last):
         node_id = last.identity.node_id
         entrances = first.service._entrances
-        await until(lambda: entrances._read_network().follows_sessions((middle.identity.node_id, node_id)))
+        await until(lambda: entrances._dialler.read_network().follows_sessions((middle.identity.node_id, node_id)))
         address = await first.service.find_address(node_id, last.address)
         async with first.service.open_channel(node_id, address) as channel:
             await channel.unary_unary("/Test/Who")(b"", timeout=LIMIT_S)
@@ -229,6 +247,111 @@ async def test_an_entrance_leads_to_the_authority_only_for_the_nodes_own_process
             reader, writer = await asyncio.open_unix_connection(f"\0{address.removeprefix(ABSTRACT_SCHEME)}")
             with contextlib.closing(writer):
                 assert (name, await reader.read(100)) == ("n2", greeting)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["unix:{path}", "unix:7946", "unix-abstract:7946", "localhost:{path}"])
+async def test_an_advertised_address_is_never_a_unix_socket(tmp_path, authority, monkeypatch, form):
+    monkeypatch.chdir(tmp_path)
+    connections = []
+
+    def accept(_reader, writer):
+        connections.append(writer)
+        writer.close()
+
+    async with (
+        open_chain(tmp_path, authority, 4) as (first, second, third, last),
+        await asyncio.start_unix_server(accept, "\x007946" if "abstract" in form else "7946"),
+    ):
+        publish(third, gossip_address=form.format(path=tmp_path / "7946"))
+        await await_infos([second, third])
+        for path in ([third], [third, last]):
+            code, _ = await find_refusal(first.identity, second, *(node.identity.node_id for node in path))
+            assert code == "FAILED_PRECONDITION"
+    assert connections == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]", "2130706433"])
+async def test_a_tunnel_leads_to_loopback_only_at_a_node_that_advertises_loopback(tmp_path, authority, host):
+    async with open_chain(tmp_path, authority) as (first, middle, last):
+        publish(middle, gossip_address="192.0.2.1:7946")
+        publish(last, gossip_address=f"{host}:{last.address.rpartition(':')[2]}")
+        await await_infos([middle, last])
+        refusal = await find_refusal(first.identity, middle, last.identity.node_id)
+        assert refusal == ("FAILED_PRECONDITION", "n2 advertises a loopback address")
+
+
+@pytest.mark.slow
+async def test_the_tunnels_that_have_stalled_longest_are_closed(tmp_path, authority, monkeypatch):
+    monkeypatch.setattr(streams, "REVIEW_S", 0.02)
+    monkeypatch.setattr(stalls, "STALLS_MAX", 1)
+
+    async def fill(call):
+        with contextlib.suppress(*streams.BROKEN):
+            for _ in range(1000):
+                await call.write(pb.TunnelFrame(chunk=bytes(streams.CHUNK_BYTES)))
+            pytest.fail("the tunnel has taken 65 MB that nobody reads")
+
+    with socket.create_server(("127.0.0.1", 0)) as deaf:
+        async with (
+            open_chain(tmp_path, authority, authority_port=deaf.getsockname()[1]) as (first, middle, last),
+            open_channel(first.identity, middle.identity.node_id, middle.address) as channel,
+        ):
+            calls = [await open_tunnel(channel, last.identity.node_id, to_authority=True) for _ in range(3)]
+            writers = [asyncio.create_task(fill(call)) for call in calls]
+            await until(lambda: sum(writer.done() for writer in writers) == 2)
+            assert await ask_who(first, last) == b"n0"
+            assert [writer.result() for writer in writers if writer.done()] == [None, None]
+            for writer in writers:
+                writer.cancel()
+
+
+@pytest.mark.slow
+async def test_a_frame_that_no_node_would_write_ends_the_tunnel(tmp_path, authority):
+    async with (
+        await asyncio.start_server(wait_for_close, "127.0.0.1", 0) as server,
+        open_chain(tmp_path, authority, authority_port=server.sockets[0].getsockname()[1]) as (first, middle, last),
+        open_channel(first.identity, middle.identity.node_id, middle.address) as channel,
+    ):
+        call = await open_tunnel(channel, last.identity.node_id, to_authority=True)
+        await call.write(pb.TunnelFrame(chunk=bytes(streams.CHUNK_BYTES + 1)))
+        await await_end(call)
+
+
+@pytest.mark.slow
+async def test_a_caller_learns_the_round_trips_of_links_that_are_not_its_own(tmp_path, authority, monkeypatch):
+    async with open_chain(tmp_path, authority) as (first, middle, last):
+        node_id = last.identity.node_id
+        monkeypatch.setattr(peer_sessions, "round_up_trip", lambda *_: 1000)
+        await until(lambda: first.service.estimate_delay_s(node_id) >= 8)
+        assert first.service.estimate_delay_s(middle.identity.node_id) < first.service.estimate_delay_s(node_id)
+
+
+@pytest.mark.parametrize(
+    ("measured_ms", "advertised_ms", "result_ms"),
+    [
+        (3, 0, 0),
+        (24, 0, 0),
+        (200, 0, 250),
+        (240, 250, 250),
+        (100, 250, 250),
+        (260, 250, 325),
+        (40, 250, 50),
+        (3, 50, 0),
+    ],
+)
+def test_jitter_does_not_change_the_advertised_round_trip(measured_ms, advertised_ms, result_ms):
+    assert round_up_trip(measured_ms, advertised_ms) == result_ms
+
+
+@pytest.mark.parametrize(
+    ("path", "delay_s"), [("b", 2), ("bc", 2), ("bcz", 6), ("z", 4), ("zbzb", 16), ("z" + "bz" * 9, 30)]
+)
+def test_a_call_gets_time_for_each_link_and_an_unknown_link_counts_like_the_longest(path, delay_s):
+    network = build_network(["ab", "bc", "cz"], "bc")
+    network = dataclasses.replace(network, round_trips_s={frozenset("ab"): 0.25, frozenset("cz"): 0.5})
+    assert network.estimate_delay_s(tuple(path)) == delay_s
 
 
 def build_network(links, forwarders, closed=()):

@@ -1543,18 +1543,24 @@ class SessionsPayload(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PEERS_FIELD_NUMBER: _builtins.int
+    ROUND_TRIPS_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """node ids, 16 bytes each"""
+
+    @_builtins.property
+    def round_trips_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of each peer's link, rounded up; only from a node that forwards calls"""
 
     def __init__(
         self,
         *,
         peers: _abc.Iterable[_builtins.bytes] | None = ...,
+        round_trips_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peers", b"peers", "round_trips_ms", b"round_trips_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

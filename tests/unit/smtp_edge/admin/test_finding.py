@@ -430,7 +430,8 @@ def test_find_keeps_the_json_rows_of_earlier_releases(served: Served) -> None:
 def test_find_says_how_far_back_it_sees_and_who_did_not_answer(served: Served) -> None:
     arrive(served, "ann@x.test", hop="host:up", reply="250 ok")
     result = ask(served, "find", "--subject", "invoice")
-    assert (result.exit_code, result.stdout.splitlines()[0]) == (1, "nothing found")
+    assert result.exit_code == 1
+    assert re.match("relay-b.* could not be asked; nothing found at the other nodes\n", result.stdout)
     assert "No node keeps subjects" in result.stdout
     assert "Finished mail goes back to 20" in result.stdout
     assert "relay-b" in result.stderr

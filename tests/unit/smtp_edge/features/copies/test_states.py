@@ -21,6 +21,7 @@ from smtp_edge.features.copies.states import (
     Vote,
     compute_lease_expiry,
     decide_takeover,
+    has_stayed_dead,
     is_dead,
     may_have_taken,
 )
@@ -52,6 +53,11 @@ def test_with_a_keeper_that_asks_nobody_the_other_one_of_two_has_to_answer() -> 
     assert compute_lease_expiry(MembershipView(2, {B: 10.0}), alone=True) == 10 + LEASE_S
     assert compute_lease_expiry(MembershipView(2), alone=True) == math.inf
     assert compute_lease_expiry(MembershipView(2, {B: 10.0}), alone=False) == math.inf
+
+
+def test_votes_are_void_if_the_owner_has_been_back_since_they_were_requested() -> None:
+    membership = MembershipView(3, {B: 1.0}, {C: AWAY_S + 1}, age_s=100)
+    assert [has_stayed_dead(membership, C, for_s) for for_s in (AWAY_S, AWAY_S + 2)] == [True, False]
 
 
 def test_a_relay_that_was_stopped_has_more_time_to_return() -> None:
