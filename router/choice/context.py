@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
+from router.binding import Binding
 from router.choice.class_view import ClassView
 from router.choice.exclusions import Exclusion, ExclusionReason, RoutingMode
 from router.choice.tier import Tier
@@ -23,6 +24,8 @@ class Selected:
     """The smart host whose promised share the message serves, if it serves one."""
     is_for_backup: bool = False
     """True if the link leads to a peer, for the sake of a backup host."""
+    binding: Binding | None = None
+    """The fallback hosts for whose sake the message goes to a peer, if it does."""
 
 
 Choice = Selected | NoHop

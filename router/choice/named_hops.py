@@ -8,6 +8,7 @@ compete as they do in a tier. `router.binding` says which nodes count, and keeps
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from router.choice import exit_paths, gate, obstacles
 from router.choice.context import Choice, RoutingContext, Selected
@@ -42,7 +43,9 @@ def choose_named(context: RoutingContext, peers: PeerChooser) -> Choice:
     """
     links = {link.hop: link for link in context.view.named}
     exclusions: dict[MeasuredLink, Exclusion] = {}
-    roundabout: list[Tier] = []
+    sought: list[Tier] = []
+    # An overdue message may go back, but not for the sake of an earlier host while a later one is free.
+    onward = replace(context, query=replace(context.query, overdue=False)) if context.query.overdue else context
     for hop in context.view.named_hops:
         link = links.get(hop)
         tiers = [tier for tier in context.view.tiers if hop in tier.hops and _may_seek(context, link)]
@@ -51,8 +54,9 @@ def choose_named(context: RoutingContext, peers: PeerChooser) -> Choice:
             continue
         exclusion = gate.check(context, link) if link is not None else None
         own_exit = link if exclusion is None else None
-        roundabout += [tier for tier in tiers if _is_roundabout(context, tier, peers)]
-        if selected := _choose_path(context, [tier for tier in tiers if tier not in roundabout], peers, own_exit):
+        sought += tiers
+        straight = [tier for tier in tiers if not _is_roundabout(onward, tier, peers)]
+        if selected := _choose_path(onward, straight, peers, own_exit):
             return selected
         if own_exit is not None:
             return Selected(own_exit, Rule.NAMED)
@@ -60,7 +64,8 @@ def choose_named(context: RoutingContext, peers: PeerChooser) -> Choice:
             exclusions[link] = exclusion
         if _keeps_to_hop(context, link, exclusion):
             break
-    if not _has_busy_hop(context, exclusions) and (selected := _choose_path(context, roundabout, peers, None)):
+    may_go_around = context.query.trace and (context.query.overdue or not _has_busy_hop(context, exclusions))
+    if may_go_around and (selected := _choose_path(context, sought, peers, None)):
         return selected
     if waived := list_expired_demotions(context):
         return choose_named(context.copy_without(*waived), peers)
@@ -99,7 +104,8 @@ def _keeps_to_hop(context: RoutingContext, link: MeasuredLink | None, exclusion:
     if link is not None and link.hop.kind is MX and link.is_insecure:  # they would evade the domain's TLS policy
         return True
     if link is not None and exclusion is not None and _opens_soon(link, exclusion, context.now):
-        return not context.query.overdue
+        has_waited_elsewhere = bool(context.query.trace) and context.query.age_s >= CREDIT_WAIT_S
+        return not (context.query.overdue or has_waited_elsewhere)
     is_only_elsewhere = exclusion is None or not exclusion.reason.is_busy
     return is_only_elsewhere and _has_busy_peer(context) and context.query.age_s < CREDIT_WAIT_S
 

@@ -42,6 +42,7 @@ from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
 from router.planning.topology import Arc, without_backups
+from router.policy import DestinationClass
 from router.priority import Priority
 from router.sites.sites import Sites
 from router.waiting import NoHop
@@ -213,10 +214,15 @@ class Explanations:
 
     # -- the whole cluster ---------------------------------------------------------------------------------------------
 
-    def explain(self, decision: Decision, now: float) -> Callable[[], Explanation]:
-        """Return a function that adds the maximum flow, its bottleneck and the best paths to a decision."""
+    def explain(
+        self, decision: Decision, now: float, named: DestinationClass | None = None
+    ) -> Callable[[], Explanation]:
+        """Return a function that adds the maximum flow, its bottleneck and the best paths to a decision.
+
+        `named` has the exits that replace those of the class, if any.
+        """
         names = self._list_names()
-        list_arcs = self._freeze_arcs(decision.class_id, now)
+        list_arcs = self._freeze_arcs(decision.class_id, now, named)
         no_transit = self._list_no_transit(decision.class_id)
 
         def name(vertex: str) -> str:
@@ -249,13 +255,14 @@ class Explanations:
         at: Sequence[str] = (),
         offered_mps: Mapping[str, Mapping[str, float]] | None = None,
         period_s: float = PERIOD_S,
+        named: DestinationClass | None = None,
     ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
         """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
 
         `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
         node ids in `at`, by default over all nodes that are not draining. `offered_mps` replaces both for the classes
         that it has, with the messages a second by node id. The results are means over `period_s`, in which quotas may
-        run out. Classes of single domains are left out.
+        run out. Classes of single domains are left out. With `named`, only the mail for those exits is forecast.
         """
         serving = self._list_names().keys() - self._list_draining() - set(self.views.snapshot.away)
         loaded_nodes = sorted(at or serving)
@@ -266,7 +273,7 @@ class Explanations:
 
         def prepare(class_id: str) -> Callable[[], ClassDemand]:
             """Capture a class's links now, and return a function that builds its forecast's input in any thread."""
-            list_arcs = self._freeze_arcs(class_id, now)
+            list_arcs = self._freeze_arcs(class_id, now, named)
             no_transit = self._list_no_transit(class_id) | drained
             priority = self.views.get_class(class_id).priority
             is_urgent = priority is Priority.HIGH
@@ -281,6 +288,8 @@ class Explanations:
             return describe
 
         class_ids = sorted(class_id for class_id in self.views.classes if not class_id.startswith(DIRECT_PREFIX))
+        if named is not None:
+            class_ids = [named.class_id]
         prepared = [prepare(class_id) for class_id in class_ids]
 
         def compute() -> tuple[WhatIfAnswer, ...]:
@@ -307,9 +316,14 @@ class Explanations:
                     names.add(node.info.machine or node.info.name)
         return sorted(names)
 
-    def _freeze_arcs(self, class_id: str, now: float) -> Callable[[], Sequence[Arc]]:
+    def _freeze_arcs(
+        self, class_id: str, now: float, named: DestinationClass | None = None
+    ) -> Callable[[], Sequence[Arc]]:
         """Return a function, for any thread, that lists the links which carry the mail of a class now."""
-        list_arcs = self.views.prepare_builder(class_id, now).freeze_arcs()
+        if named is None:
+            list_arcs = self.views.prepare_builder(class_id, now).freeze_arcs()
+        else:
+            list_arcs = replace(self.views.create_builder(named, now), pin=None).freeze_arcs()
         closed = self.find_closed(class_id, now)
         # A peer that gossip has lost may still take mail from this node.
         working = {link.hop.name for link in self.views.get_network(now).links.values() if link.in_service}

@@ -40,10 +40,10 @@ class RemoteHosts:
         hosts = map(Hop.parse, self.causes.list_hosts(class_id))
         for hop in (host for host in hosts if self._is_remote(host, now)):
             state = self._judge(hop, view, now)
-            paths = self._list_paths(hop, view) if state in TAKING_MAIL else ()
+            paths = self.list_paths(hop, view) if state in TAKING_MAIL else ()
             if state is HopState.UP and not paths:  # the route's policy leaves it out
                 continue
-            reason = "" if paths else self.causes.describe_hosts(class_id, now, (hop,))[hop.id]
+            reason = "" if paths else self.causes.describe_hosts(class_id, now)[hop.id]
             yield RemoteHost(hop, state, paths, reason)
 
     def _is_remote(self, hop: Hop, now: float) -> bool:
@@ -73,7 +73,7 @@ class RemoteHosts:
         is_drained = all(link.status is LinkStatus.DRAINING for link in reached)
         return HopState.DRAINING if is_drained else HopState.DOWN
 
-    def _list_paths(self, hop: Hop, view: ClassView) -> tuple[str, ...]:
+    def list_paths(self, hop: Hop, view: ClassView) -> tuple[str, ...]:
         """Return the paths to a host, each as `a -> b -> host:x`. The cheapest and shortest come first."""
         paths = []
         for tier in view.tiers:

@@ -75,17 +75,6 @@ def awaits_login(late: Late) -> bool:
     )
 
 
-def lacks_named_host(late: Late) -> bool:
-    """Return True if a table or sink has named a provider that the node which accepted the message does not have."""
-    setup = late.run.setup
-    nodes = {setup.find_node(late.message)}
-    if any(fault.trouble is Trouble.DEAD_NODE and fault.node in nodes for fault in setup.faults):
-        nodes = set(setup.nodes)
-    is_directed = late.message.stream.via and late.message.stream.chooser != "route"
-    is_cut_off = any(fault.trouble is Trouble.CUT_OFF and fault.node in nodes for fault in setup.faults)
-    return bool(is_directed) and (is_cut_off or any(nodes - set(provider.nodes) for provider in late.providers))
-
-
 def meets_next_outage(late: Late) -> bool:
     """Return True if a fault has begun just after the message arrived in the base run, and has left it no provider."""
     arrived_at = late.message.at + late.base_s
@@ -122,7 +111,6 @@ EXCUSES: dict[str, Callable[[Late], bool]] = {
     "refused as spam: a verdict is not taken to another provider": is_spam,
     "beyond the cap on unexplained refusals: it may be spam": is_beyond_cap,
     "in the pause after a refused login: more logins could lock the account": awaits_login,
-    "for a table's host at another node: a table names the hosts of its own node": lacks_named_host,
     "pushed into an outage by a short delay": meets_next_outage,
     IN_BACKLOG: is_in_backlog,
     "at a closed host: its hidden minute is used up, or caught mail has its connections": meets_closed_host,

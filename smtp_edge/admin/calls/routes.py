@@ -9,10 +9,11 @@ from dataclasses import replace
 
 from gossip.linkstate import Snapshot
 from router.class_ids import DIRECT_PREFIX
-from router.decision import MX, PEER, RouteQuery
+from router.decision import MX, PEER, Hop, RouteQuery
 from router.explain.outlook import PERIOD_S
 from router.explain.reports import RouteRow
-from router.explain.whatif import WhatIfAnswer
+from router.explain.whatif import Hypothesis, WhatIfAnswer
+from router.hop_ids import HOST_PREFIX
 from router.planning.graph_copy import FORMATS
 from router.policy import DestinationClass, Submission
 from router.priority import Priority
@@ -24,6 +25,7 @@ from smtp_edge.admin.responses.table_routing import ask_tables
 from smtp_edge.admin.responses.what_if import HypothesisError, NameLookup, convert_answer, read_hypothesis, read_load
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.own_classes import EXPANSION
+from smtp_edge.config.provider_demands import list_demanded_providers
 from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
 from smtp_edge.envelope import Recipient
@@ -108,6 +110,9 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
         raise CallError(text, NOT_FOUND)
     trace = [_resolve_node_id(node, step) for step in request.trace]
     tables = await ask_tables(node, _build_delivery(node, request, recipient, wanted.class_id))
+    named = [hop.id for hop in tables.hops]
+    providers = list_demanded_providers(header) if named or not tables.text else ()
+    binding = node.engine.provider_hosts.bind(wanted.class_id, providers, named) if providers else None
     query = RouteQuery(
         wanted.class_id,
         tuple(trace),
@@ -115,7 +120,8 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
         is_bulk=wanted.priority is Priority.LOW,
         sender=request.sender or None,
         domains=(domain,),
-        named=tables.hops,
+        named=tuple(map(Hop.parse, binding.hop_ids)) if binding is not None else tables.hops,
+        binding=binding,
     )
     explanation = await asyncio.to_thread(node.engine.explain(query, node.context.now()))
     answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
@@ -123,11 +129,13 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
     answer.expanded_by.extend(expanders)
     answer.routed_by.extend(tables.unasked)
     answer.table_answer = tables.text
-    if tables.text:  # these describe the route's own hosts
+    if binding is not None:
+        limit = f"its header has fields for {binding.provider}, so it uses only {', '.join(binding.hop_ids)}"
+        answer.table_answer = "; ".join(filter(None, (tables.text, limit)))
+    if tables.text and not tables.hops:  # these describe the route's own hosts
         answer.ClearField("bound_mps")
         answer.ClearField("bottleneck")
         answer.ClearField("paths")
-    if tables.text and not tables.hops:
         answer.ClearField("chosen")
         answer.ClearField("route")
     return answer
@@ -169,14 +177,37 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered, period_s=period_s
     )
     chosen = _select_class(await asyncio.to_thread(forecast), request.class_id)
+    classes = [convert_answer(answer, nodes, _list_faults(node, answer.class_id)) for answer in chosen]
+    lately = [named for named in node.engine.views.named_lately.values() if request.class_id in ("", named.class_id)]
+    classes += [await _forecast_named(node, named, hypothesis, period_s) for named in filter(_has_only_hosts, lately)]
     return pb.WhatIfResponse(
         node_id=node.identity.node_id,
         node_name=node.settings.node.name,
         database_root=snapshot.root,
-        classes=[convert_answer(answer, nodes, _list_faults(node, answer.class_id)) for answer in chosen],
+        classes=classes,
         current_load=is_current,
         period_s=period_s,
     )
+
+
+def _has_only_hosts(named: DestinationClass) -> bool:
+    return bool(named.exits) and all(hop_id.startswith(HOST_PREFIX) for hop_id in named.exits)
+
+
+async def _forecast_named(
+    node: Node, named: DestinationClass, hypothesis: Hypothesis, period_s: float
+) -> pb.ClassForecast:
+    """Predict how much of this node's mail could reach some named hosts, if they had no other mail."""
+    now = node.context.now()
+    forecast = node.engine.explanations.what_if(
+        hypothesis, now, at=[node.identity.node_id], period_s=period_s, named=named
+    )
+    (answer,) = await asyncio.to_thread(forecast)
+    hops = tuple(map(Hop.parse, named.exits))
+    faults = node.engine.causes.describe_hosts(named.class_id, now, hops).values()
+    converted = convert_answer(answer, node_names(node), list(filter(None, faults)))
+    converted.class_id = f"{named.served_as}, only to {' or '.join(hop.name for hop in hops)}"
+    return converted
 
 
 def _list_faults(node: Node, class_id: str) -> list[str]:

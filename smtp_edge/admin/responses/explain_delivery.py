@@ -99,6 +99,10 @@ class DeliveryContext:
     """The hosts for which the delivery waits, with their faults."""
     hosts: Mapping[str, str] = field(default_factory=dict)
     """The hosts that the delivery may use at any node, by hop id, each with its fault or an empty string."""
+    paths: tuple[str, ...] = ()
+    """The paths through other nodes to its named hosts."""
+    provider: str = ""
+    """The provider that its header demands, if it is bound to that provider's hosts."""
 
     @property
     def expander(self) -> str:
@@ -183,7 +187,7 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.needs.extend(_list_needs(context.decision, context, is_stopped=_is_stopped(reason.route, context)))
         reason.needs.extend(_list_needs_elsewhere(context.decision, context))
         if context.has_named_hops:
-            reason.next += "; it may use only the hops that a transport table, a sink or `queue move` has named"
+            reason.next += f"; {_describe_named(context)}"
         is_in_backlog = delivery.state is DeliveryState.QUEUED or (
             context.position and context.position.stage == "waiting"
         )
@@ -253,6 +257,14 @@ def explain_damage(item: Damaged) -> pb.DeliveryReason:
         answer=f"it is damaged and cannot be delivered: {item.reason}",
         next=f"nothing until you restore what is missing and run {fix}",
     )
+
+
+def _describe_named(context: DeliveryContext) -> str:
+    """Say why a delivery may use only certain hops, and by which paths it gets there."""
+    text = "it may use only the hops that a transport table, a sink or `queue move` has named"
+    if context.provider:
+        text = f"its header has fields for {context.provider}, so it uses no other host until `queue move --to-class`"
+    return f"{text}; its path is {', or '.join(context.paths)}" if context.paths else text
 
 
 def _is_stopped(route: pb.RouteEntry, context: DeliveryContext) -> bool:

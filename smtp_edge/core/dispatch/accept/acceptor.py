@@ -105,6 +105,8 @@ class QueueAcceptor:
             recipient, routed_bytes(size_bytes, bool(client.peer_id)), submission
         )
         if destination is None:
+            if client.peer_id and self._configuration.classifier.table.has_bound_classes:
+                return None  # the transfer may name a route with `users`
             if client.peer_id:
                 return Reply(451, "no route to this destination here", "4.4.4")
             return Reply(550, "no route to this destination", "5.4.4")

@@ -23,11 +23,6 @@ MIXED = GOOD.replace('via = ["up"]', 'via = ["mx", "up"]')
         ('[[site]]\nname = "yahoo"\nlimits = ["9/calendar day"]', "site[0].limits: cannot have a calendar period"),
         ('[[site]]\nname = "yahoo"\n[[site]]\nname = "yahoo"', "site[1].name: 'yahoo' is already the name of site[0]"),
         ('[[route]]\nname = "b"\nsenders = ["*@b.test"]\nvia = ["mx"]', "route[1].via: differs from that of the route"),
-        (
-            '[[smart_host]]\nname = "far"\nelsewhere = true\n'
-            '[[route]]\nname = "b"\ndomains = ["b.test"]\nvia = ["mx", "far"]',
-            "route[1].via: has 'far' after \"mx\", but that host is `elsewhere`",
-        ),
     ],
 )
 def test_a_mistake_is_named(node: Path, more: str, expected: str) -> None:

@@ -53,12 +53,11 @@ def test_mail_beyond_the_quota_is_deferred(mesh):
     assert (mesh.delivered, mesh.queued, mesh.throttled("limited")) == (10, 20, 0)
 
 
-def test_a_member_on_standby_becomes_a_user_for_such_mail(mesh):
+def test_a_member_on_standby_sends_such_mail_through_a_user(mesh):
     add_relays(mesh, "abc", ["2/second"])
     mesh.run(4)
     (name,) = (name for name in "abc" if mesh.relays[name].edge_state("host:limited") == "standby")
     mesh.load(name, 8, since=4, until=5, domain="partner.example", even=True)
     mesh.run(12)
-    assert (mesh.taken(name, "limited"), mesh.throttled("limited")) == (mesh.accepted, 0)
-    mesh.run(70)
+    assert (mesh.delivered, mesh.taken(name, "limited"), mesh.throttled("limited")) == (mesh.accepted, 0, 0)
     assert mesh.relays[name].edge_state("host:limited") == "standby"
