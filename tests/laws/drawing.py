@@ -94,6 +94,17 @@ class Drawing:
         firewall = self._rng.choice(["drops", "refuses"])
         return Pair(base, replace(base, nodes=NODES, providers=providers, firewall=firewall))
 
+    def direct_mesh(self) -> Pair:
+        """Put three nodes that deliver directly in a row. A firewall lets one or two of them reach MX hosts."""
+        rng = self._rng
+        mx = Provider("main", is_direct=True, reply_s=rng.choice([0.1, 1.0]))
+        streams = [Stream("shop", rng.choice([0.1, 0.5, 2]), 0, MAIL_S, self._draw_subset(NODES))]
+        if self._happens(0.5):
+            streams.append(Stream("codes", 0.1, 0, MAIL_S))
+        base = Setup(NODES[0], (mx,), tuple(streams))
+        outer = replace(mx, nodes=rng.choice(["a", "b", "c", "c", "bc"]))
+        return Pair(base, replace(base, nodes=NODES, providers=(outer,), firewall=rng.choice(["drops", "refuses"])))
+
     def other_mail(self) -> Pair:
         """Add news that the main provider refuses, or that may use only a provider of its own."""
         rng = self._rng

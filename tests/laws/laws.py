@@ -60,6 +60,8 @@ LAWS = {
 }
 MESH_SEEDS = 4
 """One seed in so many of the law `node` draws a mesh behind a firewall."""
+DIRECT_SEEDS = 8
+"""One in so many, among the other seeds, draws such a mesh with mail for MX hosts."""
 ORDINARY = "ordinary"
 """The name of the check that has absolute bars, and compares no pair."""
 BOUNCES = "bounces"
@@ -102,6 +104,8 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
         return judge_hard_day(seed)
     law = LAWS[name]
     draw = Drawing.partial_mesh if name == "node" and seed % MESH_SEEDS == 0 else law.draw
+    if name == "node" and seed % DIRECT_SEEDS == DIRECT_SEEDS - 2:
+        draw = Drawing.direct_mesh
     pair = draw(Drawing(f"{name} {seed}", troubles, is_wide=seed >= WIDE_SEED_MIN))
     try:
         return judge_waiting(law, pair, seed) if name == "waiting" else judge(law, pair, seed)

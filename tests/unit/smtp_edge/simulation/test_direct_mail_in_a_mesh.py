@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import combinations
 
 import pytest
-from msgspec.structs import replace
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh
@@ -32,16 +31,13 @@ def start(mesh, outer=("b1", "b2", "gw"), *, is_declared=False, spare_at=(), has
         mesh.host("spare")
     for name in ("hq", *outer):
         closed = [] if name == "hq" else ["b*", "gw"]
-        mesh.relay(name, ["spare"] if name in spare_at else [], no_direct_link=closed)
+        reaches_mx = not (is_declared and name in INNER)
+        mesh.relay(name, ["spare"] if name in spare_at else [], no_direct_link=closed, reaches_mx=reaches_mx)
     for pair in (*combinations(outer, 2), *((name, "internet") for name in INNER)):
         mesh.separate(*pair)
     mesh.route("out", via=["mx", "spare"] if spare_at else ["mx"])
     if has_sink:
         mesh.sink(NoOpinion)
-    mesh.run(1)
-    for name in INNER if is_declared else ():
-        relay = mesh.relays[name]
-        relay.reload(replace(relay.settings, mx=replace(relay.settings.mx, elsewhere=True)))
     mesh.run(20)
 
 
@@ -60,6 +56,14 @@ def test_mail_enters_a_dead_end_at_most_once_whatever_its_domain(mesh, outer, ha
         mesh.run(20)
     assert mesh.taken("hq", "b2") <= 1
     assert mesh.taken("hq", "b1") == 0
+
+
+def test_inner_nodes_rarely_retry_a_domain_that_answers_the_gateway(mesh):
+    start(mesh)
+    assert arrives(mesh, "a.test", 35)
+    for _ in range(10):
+        mesh.run(15)
+        assert arrives(mesh, "a.test", 1)
 
 
 def test_declared_nodes_pass_mail_on_at_once_and_report_nothing(mesh):
