@@ -7,7 +7,8 @@ One name can mean another server at each node, so the list has each host's addre
 
     at this node, the host is            it is sought at
     not defined, or `elsewhere`          every node that has it
-    on loopback, a socket or a sink      no other node
+    on loopback, a socket or a store     no other node
+    a webhook that is not on loopback    the nodes at which it has the same URL
     any other server                     the nodes at which it has the same address
 """
 

@@ -29,7 +29,7 @@ def test_the_page_leads_from_five_servers_to_a_healthy_mesh(folder: Path) -> Non
     with open_site(folder, rules, SERVERS | {"w1": "192.0.2.23"}) as site:
         for language, block in STEPS:
             follow_step(site, language, block)
-        wait_until(lambda: len(site.list_delivered()) == 1, WAIT_S, "the branch's message is delivered")
+        wait_until(lambda: b"you@example.org" in b"".join(site.list_delivered()), WAIT_S, "the mail is delivered")
         assert "mail of b1 and b2 has no other path" in site.machines["hq"].run("smtpmesh node drain")[1]
         branch = site.machines["b1"]
         wait_until(lambda: "behind node hq, which is drained" in branch.run("smtpmesh routes")[1], WAIT_S, "no path")

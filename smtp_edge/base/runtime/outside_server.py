@@ -57,6 +57,8 @@ REFUSALS_MIN = 3
 """An outage is critical once it has caused this many refusals of clients in a row."""
 CONNECT_S = 5.0
 """The time limit for connecting to each address of a host."""
+LINK_TEST_S = CONNECT_S + 1
+"""The time limit of `test_link`, in which a second address of the host is tried too."""
 SLOW_S = 0.05
 on_slow_call: ContextVar[Callable[[], None] | None] = ContextVar("on_slow_call", default=None)
 """Called when a call of this task has taken `SLOW_S`, so that the task can leave its place to other work."""
@@ -77,7 +79,8 @@ class OutsideServer:
     """The state of one server. `name` is shown to the operator, and must not contain a secret.
 
     `probe` makes a harmless request without using `call`, and fails in the same ways as a call. `errors` are further
-    exceptions with which a library says that the server has failed.
+    exceptions with which a library says that the server has failed. With an `address`, the router tests the link to the
+    server of a `deliver` sink, and so knows without mail which nodes reach it.
     """
 
     def __init__(
@@ -88,7 +91,10 @@ class OutsideServer:
         probe: Callable[[], Awaitable[object]] | None = None,
         errors: tuple[type[Exception], ...] = (),
         threads_max: int = THREADS_MAX,
+        address: Address | None = None,
     ) -> None:
+        self._address = address
+        self._has_connected = False
         self.name = name
         self.timeout_s = timeout_s
         self.level = Cause.SERVER_OUT.level
@@ -135,6 +141,20 @@ class OutsideServer:
             if timer is not None:
                 timer.cancel()
             self.keep_probing()
+
+    async def test_link(self) -> str:
+        """Return why no connection can be made, or an empty string. A server that is known to work is left alone."""
+        is_known_to_work = (self._has_connected or self._answers_count) and not self.fault
+        if self._address is None or is_known_to_work:
+            return ""
+        try:
+            async with asyncio.timeout(LINK_TEST_S):
+                (await self.connect(self._address)).close()
+        except OSError as error:
+            reason = "no connection in time" if isinstance(error, TimeoutError) else describe_error(error)
+            return f"{self.name}: {reason}"
+        self._has_connected = True
+        return ""
 
     def suspect(self, reason: str) -> None:
         """Record a failure that was noticed outside `call`. It appears in `health` only if the probe fails too."""

@@ -179,6 +179,8 @@ def _judge_route(route: Route, facts: HealthInputs, bounds: Bounds) -> Iterator[
     if name == EVENTS_CLASS:  # events are no mail
         if route.waiting and (age_level or not has_way):
             text = f"delivery events have waited {duration(route.oldest_s)} for their endpoint"
+            on_the_way = [] if has_way or failed else _list_obstacles(route, facts.members)
+            text = ": ".join([text, *(finding.text for finding in on_the_way[:1])])
             yield _build_finding(Cause.EVENTS_WAIT, name, _add_reason(text, failed))
         return
     is_wait_unexplained = False

@@ -28,3 +28,9 @@ def parse_http_url(text: str, *, instead_of_password: str, allow_http: bool) -> 
             "or set allow_http = true if you trust the network"
         )
     return url
+
+
+def find_remote_address(url: URL) -> tuple[str, int] | None:
+    """Return the host and the port of a URL, or None if it is on loopback."""
+    host = url.raw_host or ""
+    return None if is_loopback(host) else (host, url.port or 0)

@@ -30,7 +30,7 @@ from yarl import URL
 from smtp_edge.base.monitoring.error_text import hide_secrets
 from smtp_edge.base.runtime.http_client import open_session, parse_retry_after, use_proxy
 from smtp_edge.base.runtime.tls_context import create_client_context
-from smtp_edge.features.builtin_sinks.http_url import parse_http_url
+from smtp_edge.features.builtin_sinks.http_url import find_remote_address, parse_http_url
 from smtp_edge.features.builtin_sinks.local_copy import build_original_to
 from smtp_edge.features.builtin_sinks.secret import is_standard_webhook_secret, load_password, load_webhook_secrets
 from smtp_edge.sinks.api import Delivery, OutsideServer, Quarantine, Recipient, Reply, ServerOut, Sink
@@ -40,6 +40,10 @@ log = structlog.get_logger()
 ANSWER_BYTES_MAX = 4096
 """Most bytes that are read of a response body. Its first line is logged and shown to the operator."""
 TEXT_MAX = 120
+CONNECT_S = 5.0
+"""The time limit for a connection. With a higher value, a firewall that drops packets holds mail up for longer."""
+UNREACHABLE = (aiohttp.ClientConnectorError, aiohttp.ClientHttpProxyError, aiohttp.ConnectionTimeoutError)
+"""The errors after which the endpoint cannot have got the request."""
 PAUSE_MAX_S = 3600.0
 """The longest pause that an endpoint can ask for. All mail for the endpoint waits meanwhile."""
 NOT_NOW = frozenset({408, 425, 429})
@@ -148,7 +152,8 @@ class Webhook(Sink):
         self._proxy = proxy
         # There is no probe, because the router avoids an exit that does not answer.
         errors = aiohttp.ClientError, ValueError
-        self._server = OutsideServer(f"the endpoint at {self._url.origin()}", timeout_s, errors=errors)
+        address = None if proxy else find_remote_address(self._url)
+        self._server = OutsideServer(f"the endpoint at {self._url.origin()}", timeout_s, errors=errors, address=address)
         self.outside_servers = (self._server,)
         self._wait_until = 0.0
         self._session: aiohttp.ClientSession | None = None
@@ -195,8 +200,7 @@ class Webhook(Sink):
         except ServerOut as error:
             # Event webhook.unanswered: The endpoint did not answer, so the message waits.
             log.warning("webhook.unanswered", queue_id=queue_id, reason=str(error)[:300])
-            is_unreachable = isinstance(error.__cause__, aiohttp.ClientConnectorError | aiohttp.ClientHttpProxyError)
-            return UNANSWERED if is_unreachable else BROKEN_OFF
+            return UNANSWERED if isinstance(error.__cause__, UNREACHABLE) else BROKEN_OFF
         if answer.delivered:
             return answer
         # Event webhook.answered: The endpoint has refused a request.
@@ -248,9 +252,12 @@ class Webhook(Sink):
         tls = self._tls.value
         data = body if isinstance(body, bytes) else body()
         no_proxy: dict[str, Any] = {}
+        timeout = aiohttp.ClientTimeout(connect=min(CONNECT_S, self._server.timeout_s / 2))
         async with self._server.call():
             with use_proxy(url) if self._proxy else nullcontext(no_proxy) as proxy:
-                post = self._session.post(url, data=data, headers=header, allow_redirects=False, ssl=tls, **proxy)
+                post = self._session.post(
+                    url, data=data, headers=header, allow_redirects=False, ssl=tls, timeout=timeout, **proxy
+                )
                 async with post as answer:
                     text = (await answer.content.read(ANSWER_BYTES_MAX)).decode("utf-8", "replace").partition("\n")[0]
         if 200 <= answer.status < 300:

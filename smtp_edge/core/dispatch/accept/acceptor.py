@@ -21,7 +21,8 @@ from router.priority import NORMAL, Priority
 from smtp_edge.base.smtp.peer_extension import describe_credit
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter, discard
-from smtp_edge.config.own_classes import OWN_CLASSES
+from smtp_edge.config.own_classes import EVENTS_CLASS, OWN_CLASSES
+from smtp_edge.config.sections.events import DOMAIN as EVENTS_DOMAIN
 from smtp_edge.core.dispatch.accept.new_entry import build_entry
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
@@ -92,6 +93,8 @@ class QueueAcceptor:
         A peer gets only a temporary refusal, because its configuration may be newer. `size_bytes` is the size that MAIL
         declared.
         """
+        if client.peer_id and recipient.domain == EVENTS_DOMAIN:
+            return None
         for admission in self._admissions:
             if refusal := admission.check_recipient(client, submission):
                 return refusal
@@ -181,6 +184,8 @@ class QueueAcceptor:
         record = read_record(message.transfer) if message.transfer and message.transfer.record else NO_RECORD
         classifier = self._configuration.classifier
         chosen = record.chosen_class and classifier.group_chosen(record.chosen_class, message.envelope.recipients)
+        if record.has_events:  # a node without [events] passes them on, and never by a route for mail
+            chosen = {EVENTS_CLASS: (classifier.table.find_class(EVENTS_CLASS), message.envelope.recipients)}
         groups = chosen or self._group(message, submission, expands=expands)
         refusal = self._check_size(message, groups) or self._check_returned(message, groups)
         if refusal is not None:
@@ -313,7 +318,7 @@ class QueueAcceptor:
             log.info("transfer.repeated", queue_id=stored.duplicate_of, peer=message.client.peer_id)
             reply = self._reply(message, new, "already have it as", stored.duplicate_of)
             return await self._give_up(message, ticket, reply)
-        self._context.counters.accepted += 1
+        self._context.counters.accepted += not new.entry.has_events
         if not claim and self._context.hooks.settling:
             await self._report_held(new)
         self._take_over(new, stored.claims, submitted=message.transfer is None)
@@ -370,7 +375,7 @@ class QueueAcceptor:
         """
         if message.client.peer_id and (message.transfer is None or self._close_to_peers(message) is not None):
             return False
-        if new.deliveries[0].class_id in OWN_CLASSES or message.request_token:
+        if new.deliveries[0].class_id in OWN_CLASSES or message.request_token or new.entry.has_events:
             return False
         recipients = message.envelope.recipients
         is_reported = bool(self._context.hooks.settling)
