@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 from msgspec.structs import replace
 
@@ -49,13 +51,13 @@ def settings(**hosts: dict[str, object]) -> Settings:
 )
 def test_an_exit_promises_what_its_connections_cannot_do_without(tls: str, level: TlsLevel) -> None:
     (exit_hop,) = build_exits(settings(a={"tls": tls, "tags": ["eu", "a"], "size_bytes_max": 70_000, "reserve": 0.5}))
-    assert exit_hop.terms == Terms(("a", "eu"), level, 70_000, reserve=0.5)
+    assert dataclasses.replace(exit_hop.terms, address="") == Terms(("a", "eu"), level, 70_000, reserve=0.5)
 
 
 def test_a_route_becomes_a_rule_with_its_policy_and_what_its_hosts_are() -> None:
     rule, direct = build_table(settings(a={"tags": ["eu"]}, b={})).rules
     assert rule.policy == RoutePolicy(("eu",), ("us",), TlsLevel.VERIFIED, False)
-    assert rule.terms == (Terms(("eu",)), Terms())
+    assert [dataclasses.replace(terms, address="") for terms in rule.terms] == [Terms(("eu",)), Terms()]
     assert (direct.policy, direct.direct) == (RoutePolicy(), True)
 
 
