@@ -9,10 +9,10 @@ from gossip.linkstate import LinkStatus
 from gossip.status import EventKind, MemberState
 from router.decision import CandidateVerdict, HopState, OutcomeKind
 from router.explain.reports import TierState
+from smtp_edge.base.monitoring.copies_status import CopiesState
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.query import Status
-from smtp_edge.features.copies.status import CopiesState
 
 PROTO = Path(__file__).resolve().parents[2] / "proto/smtpmesh/admin/v1/admin.proto"
 FIELD = re.compile(r"((?:^  //.*\n)*)^  (?:repeated )?string (\w+) = \d+;(.*(?:\n {3,}//.*)*)", re.MULTILINE)

@@ -18,12 +18,12 @@ from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
 from router.decision import Hop, HopKind, HopState
 from router.links.measured_link import MeasuredLink
+from smtp_edge.base.monitoring.copies_status import NO_COPIES, CopiesStatus
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.histogram import Histogram
 from smtp_edge.base.monitoring.overload import NO_OVERLOAD, NOTHING_READ, Overload, Readings
 from smtp_edge.core.queue.entry import QueueSummary
-from smtp_edge.features.copies.status import NO_COPIES, CopiesStatus
 from smtp_edge.node.node import Node
 from smtp_edge.setup.reload import ActiveConfiguration
 

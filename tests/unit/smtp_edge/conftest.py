@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from smtp_edge.admin.calls import forwarder
 from tests.unit.smtp_edge.admin.views import FakeView, Served, make_identity
 
 
@@ -20,7 +21,8 @@ def folder() -> Iterator[Path]:
 
 
 @pytest.fixture
-def served(folder: Path) -> Iterator[Served]:
+def served(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
+    monkeypatch.setattr(forwarder, "HEARD_WAIT_S", 0)  # the view's members never answer, and no gossip will say more
     served = Served(FakeView(folder, make_identity(folder)), "unix:admin.sock")
     yield served
     served.close()

@@ -107,7 +107,7 @@ SHARED = {
     "router.limits": "limit",
     "router.refusals": "objections",
     "router.sites": "naming",
-    "gossip": "durable_file linkstate status",
+    "gossip": "durable_file linkstate settings status",
     "gossip.pki": "certificates expiry identity revocation revocation_files",
     "gossip.wire": "class_names",
     "smtp_edge.control.health": "differences facts judge",

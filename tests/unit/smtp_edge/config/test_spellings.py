@@ -137,7 +137,7 @@ BY_NAME: dict[str, Decision] = {
     "ratelimit by domain": lambda one, other: share_a_limit("sender domain", one, other),
     "maildir": share_a_mailbox,
     "tls.names": lambda one, other: find_names(one) == find_names(other),
-    "queue --domain": lambda one, other: Selection(domains=(domain_of(one),)).matches("", [other]),
+    "queue --domain": lambda one, other: Selection(domains=(domain_of(one),)).has_recipient(("", 0), other),
 }
 """The places that take no patterns, each with a test of whether it takes two addresses, or their domains, for one."""
 

@@ -22,7 +22,7 @@ def close_meshes():
 
 def build(names, workers=(), closed=(), copies="auto"):
     """Return a running mesh whose only host defers all mail."""
-    mesh = Mesh(queue=replace(QUEUE, copies=copies, retry_first_s=3, retry_max_s=3), sample_s=0)
+    mesh = Mesh(queue=replace(QUEUE, copies=copies, given=frozenset(), retry_first_s=3, retry_max_s=3), sample_s=0)
     MESHES.append(mesh)
     mesh.host("out")
     for name in names:

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
+from smtp_edge.base.monitoring.copies_status import STATE_WORDS, CopiesState
 from smtp_edge.features.copies.layout import UNFIT_S, Layout, Machines, find_obstacle
-from smtp_edge.features.copies.status import STATE_WORDS, CopiesState
 
 
 def see(own, names, links=None, *, away="", closed=None, shows_all_links=True, has_copying_peer=False):
