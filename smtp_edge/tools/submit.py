@@ -267,7 +267,7 @@ def _explain(error: Exception) -> str:
         case aiosmtplib.SMTPResponseException():
             return f"{error.code} {_printable(error.message)}"
         case OSError(__cause__=ConnectionRefusedError()):
-            return "connection refused: is the node running and listening on this address?"
+            return "connection refused: is the node running and listening on this address? Is it drained?"
     return str(error)
 
 

@@ -52,7 +52,7 @@ def read_selection(asked: pb.Selection, at: datetime) -> Selection:
         states=tuple(read_words(asked.states, DeliveryState, "state")),
         before_at=at - timedelta(seconds=asked.older_s) if asked.older_s else None,
         after_at=at - timedelta(seconds=asked.younger_s) if asked.younger_s else None,
-        recipients=_read_each(asked.recipients, lambda text: _read_address(text).lower()),
+        recipients=_read_each(asked.recipients, _read_recipient),
         message_ids=tuple(f"<{message_id.strip('<> ')}>" for message_id in asked.message_ids),
         submitters=tuple(SenderNames(names) for names in (logins, clients) if names),
         hold=_read_hold(asked.hold) if asked.hold else None,
@@ -101,6 +101,13 @@ def _read_domain(text: str) -> str:
     if "@" in domain:
         raise ValueError(f"{text!r} is an address, and not a domain")
     return domain
+
+
+def _read_recipient(text: str) -> str:
+    recipient = _read_address(text).lower()
+    if "@" not in recipient and "." in recipient:  # a name without a domain, such as postmaster, can be one
+        raise ValueError(f"{text!r} is not a recipient: write an address, or @domain for a whole domain")
+    return recipient
 
 
 def _read_sender(text: str) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from smtp_edge.base.runtime.postgres_trust import VERIFY_FULL, find_trust, lacks_mode
+from smtp_edge.base.runtime.postgres_trust import SSL_MODES, VERIFY_FULL, find_trust, lacks_mode
 from smtp_edge.base.tables.cf_file import CfFile, MissingChoice, fill, has_placeholder
 from smtp_edge.base.tables.database import Database, import_library
 from smtp_edge.base.tables.servers import LAST_TIMEOUT_S
@@ -23,7 +23,6 @@ from smtp_edge.config.values.endpoints import Endpoint
 
 SQLITE_STEPS = 100_000
 """The number of SQLite's instructions between two looks at the clock."""
-SSL_MODES = ("verify-full", "verify-ca", "require", "prefer", "allow", "disable")
 _STRING = re.compile(r"""('(?:[^']|'')*'|"[^"]*")""")
 
 

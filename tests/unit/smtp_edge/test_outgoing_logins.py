@@ -146,6 +146,7 @@ def test_all_apis_have_https() -> None:
         ("postgresql://u@localhost.example.org/mail", {}, True),
         ("postgresql://u@[2001:db8::1]/mail?sslrootcert=ca.pem", {}, True),
         ("postgresql://u@db/mail?sslmode=", {}, True),
+        ("postgresql://u@db/mail?sslmode=verify_full", {}, True),
         ("postgresql://u@db/mail?host=localhost", {}, True),
         ("postgresql://u@/mail?host=db:5432&host=localhost:5432", {}, True),
         ("postgresql://u@localhost/mail?hostaddr=192.0.2.5", {}, True),

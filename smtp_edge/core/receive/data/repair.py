@@ -20,7 +20,9 @@ from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, Header
 EMPTY_LINE = re.compile(rb"\n%b" % LINE_END)
 """Matches an empty line, with the LF before it."""
 _NAME = rb"[!-9;-~]++[ \t]*+:"
-_PREFIX = re.compile(rb"(?:\xef\xbb\xbf)?(?:>?From (?![ \t]*+:).*+\n)?(?=[A-Za-z])(?=%b)" % _NAME)
+_MAILBOX_LINE = rb">?From (?![ \t]*+:)\S*+(?:[ \t]++(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun|\d).*+|[ \t\r]*+)\n"
+"""Matches `From`, a sender, and a date or nothing (RFC 4155), but not a sentence that begins with that word."""
+_PREFIX = re.compile(rb"(?:\xef\xbb\xbf)?(?:%b)?(?=[A-Za-z])(?=%b)" % (_MAILBOX_LINE, _NAME))
 """Matches a byte-order mark, and the line that begins a message in a mailbox file, if a field follows."""
 _FIELDS = re.compile(rb"(?:%b.*+(?:\n[ \t].*+)*(?:\n|\Z))*" % _NAME)
 _FIELD = re.compile(rb".*+(?:\n[ \t].*+)*\n")

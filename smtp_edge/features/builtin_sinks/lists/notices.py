@@ -210,6 +210,8 @@ class ListNotices:
         plain = all(word.isascii() for word in (*to, self._of.address))
         letter = EmailMessage(policy=email.policy.SMTP if plain else email.policy.SMTPUTF8)
         letter["From"] = Address(self._of.name, addr_spec=notice.by or self._of.address_of(Role.REQUEST))
+        if notice.by:  # a provider, or the sink `rewrite`, may replace From
+            letter["Reply-To"] = Address(addr_spec=notice.by)
         letter["Subject"] = notice.subject
         letter["Date"] = email.utils.localtime()
         letter["Message-ID"] = email.utils.make_msgid(domain=canonical_domain(self._of.domain))

@@ -51,6 +51,8 @@ def receive(*parts: bytes, bdat: bool = False, refuse: bool = False) -> bytes | 
         (b"The power has failed.\r\n", ADDED + b"\r\nThe power has failed.\r\n"),
         (b"   3 jobs\r\n", ADDED + b"\r\n   3 jobs\r\n"),
         (b"From the UPS\r\nhelp\r\n", ADDED + b"\r\nFrom the UPS\r\nhelp\r\n"),
+        (b"From now on use port 25\r\nNote: x\r\n", ADDED + b"\r\nFrom now on use port 25\r\nNote: x\r\n"),
+        (b"From root\r\n" + WHOLE + b"\n", WHOLE + b"\r\n"),
         (WHOLE + b"line 2: 97 %\r\n\r\nBcc: text\r\n", WHOLE + b"\r\nline 2: 97 %\r\n\r\nBcc: text\r\n"),
         (WHOLE.replace(b"\r", b"\r\r") + b"\r\r\na=\r\r\nb\r\r\n", WHOLE + b"\r\na=\r\nb\r\n"),
         (b"\xef\xbb\xbfFrom a Mon Jan  1\n" + WHOLE + b"\n", WHOLE + b"\r\n"),
