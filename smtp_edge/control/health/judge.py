@@ -105,7 +105,7 @@ CLOSED_TO_NODE = (
 CLOSED_TO_WORKER = "# Open the ports of {} in the firewall. Each worker has its own, and another worker is reachable."
 CLOSED_TO_ALL = "# If the node with the host runs, check mesh.no_direct_link here and on the nodes on the way to it."
 CLOSED_TO_HOST = (
-    "# Check the firewall. If the link is closed on purpose, add this to this node's node.toml:\n"
+    "# Check the firewall. If the link is closed on purpose, set the host's reached_by, or add this to node.toml:\n"
     '[[smart_host]]\nname = "{}"\nelsewhere = true'
 )
 CLOSED_TO_SERVER = "# Check the firewall. A node asks such a server itself, and never through other nodes."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from router.binding import LOCAL
 from smtp_edge.config.digests import digest_sections
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.reach import SECTIONS
@@ -107,3 +108,15 @@ def test_every_node_refuses_an_invalid_list(load, name, patterns):
 def test_the_sections_count_as_equal_at_all_nodes(load):
     inner, outer = (set(digest_sections(load(name), direct=True)) for name in ("b1", "gw1"))
     assert inner < outer
+
+
+@pytest.mark.parametrize(
+    ("url", "is_sought"),
+    [("https://app.example.org/in", True), ("http://localhost/in", False), ("http://[::1]/", False)],
+)
+def test_a_webhook_is_sought_at_other_nodes_unless_it_is_on_loopback(load, url, is_sought):
+    own = '[[smart_host]]\nname = "app"\nsink = "hook"\n'
+    own += f'[[sink]]\nname = "hook"\nuse = "webhook"\nwith = {{ url = "{url}" }}\n'
+    (address,) = [exit_.terms.address for exit_ in build_exits(load("gw1", own)) if exit_.hop.name == "app"]
+    assert (address != LOCAL) == is_sought
+    assert "example" not in address

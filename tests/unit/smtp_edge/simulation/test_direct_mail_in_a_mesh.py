@@ -8,7 +8,7 @@ import pytest
 
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import Mesh
-from smtp_edge.sinks.api import Sink
+from smtp_edge.sinks.api import NextHop, Route, Sink
 
 pytestmark = pytest.mark.slow
 INNER = ("b1", "b2", "hq")
@@ -94,3 +94,13 @@ def test_a_declared_node_uses_its_own_fallback_host_only_while_no_path_leads_to_
     mesh.run(30)
     assert arrives(mesh, "a.test", 5)
     assert mesh.taken("b1", "spare") == 1
+
+
+def test_a_declared_node_passes_on_mail_for_mx_hosts_that_a_sink_names(mesh):
+    class NamesMx(Sink):
+        async def route(self, delivery):
+            return Route((NextHop("mx:other.test"),))
+
+    mesh.sink(NamesMx)
+    start(mesh, is_declared=True)
+    assert arrives(mesh, "a.test", 1)

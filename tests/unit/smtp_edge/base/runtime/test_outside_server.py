@@ -154,3 +154,15 @@ async def test_connects_by_address_and_by_name(host: str) -> None:
         connected = await OutsideServer("the filter", 60).connect((host, listener.getsockname()[1]))
         with connected:
             assert connected.getpeername() == listener.getsockname()
+
+
+async def test_the_link_is_tested_only_until_a_connection_has_been_made_and_again_after_a_failure() -> None:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        server = OutsideServer("the endpoint", 1, address=listener.getsockname())
+        assert (await server.test_link()).startswith("the endpoint: ")
+        listener.listen()
+        assert await server.test_link() == ""
+    assert await server.test_link() == ""
+    server.suspect("no answer in time")
+    assert await server.test_link() != ""
