@@ -438,7 +438,9 @@ class KeptQueue:
 
     def find_excluded(self, tags: Sequence[str]) -> set[str]:
         """Return the ids of the messages of which a node with these tags may not have a copy."""
-        query = """SELECT queue_id, copy, columns FROM delivery WHERE json_extract(columns, '$.policy') != ''"""
+        query = """SELECT queue_id, copy, columns FROM delivery
+            WHERE json_extract(columns, '$.policy') != '' OR json_extract(columns, '$.wait') LIKE '%"binding"%'
+        """
         return find_excluded(self._connection.execute(query), tags)
 
     def find_taken(self, adoptions: Mapping[str, int]) -> list[str]:
