@@ -107,3 +107,18 @@ class Sender:
 def with_crlf(data: bytes) -> bytes:
     """End every line with CRLF, as a mail program does."""
     return re.sub(rb"\r\n|\r|\n", b"\r\n", data.rstrip(b"\r\n")) + b"\r\n"
+
+
+def as_relayed(data: bytes) -> bytes:
+    """Return what arrives of an own client's message, below the node's Received field.
+
+    An indented first line stays text. A byte-order mark, a mailbox's first line and the Bcc fields are removed.
+    """
+    if data.startswith((b" ", b"\t")):
+        return b"\r\n" + data
+    data = re.sub(
+        rb"\A(?:\xef\xbb\xbf)?(?:>?From [^:\s]* +(?:[A-Z][a-z]{2} |\d).*\n)?(?=[A-Za-z][!-9;-~]*:)", b"", data
+    )
+    header, separator, body = (b"\r\n" + data).partition(b"\r\n\r\n")
+    header = re.sub(rb"(?i)\r\n(?:Resent-)?Bcc:[^\r]*(?:\r\n[ \t][^\r]*)*", b"", header)
+    return (header + separator + body)[2:]

@@ -26,6 +26,7 @@ from tests.e2e.corpora import (
     TAKEN,
     Scene,
     Sender,
+    as_relayed,
     files_of,
     with_crlf,
 )
@@ -63,7 +64,7 @@ def test_each_message_arrives_octet_by_octet(scene: Scene, corpus: tuple[str, li
         replies = {who: sender.send(who, data, way) for who, (_, data) in sent.items()}
     assert {reply for reply in replies.values() if not reply.startswith(TAKEN)} == set()
     arrived = scene.arrived(set(sent))
-    assert [path.name for who, (path, data) in sent.items() if arrived[who] != data] == []
+    assert [path.name for who, (path, data) in sent.items() if arrived[who] != as_relayed(data)] == []
 
 
 @pytest.mark.parametrize("way", [*for_release("data"), "bdat"])

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
+from tests.e2e.corpora import as_relayed
 from tests.support.parts.listening import RawClient
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server
 
@@ -153,7 +154,8 @@ async def test_odd_mail_passes_to_the_byte_or_is_refused_by_a_rule(folder: Path)
                     continue
                 count += 1
                 got = await arrival(sink, count, stuffed=way != "binary")
-                if not got.endswith(odd.data) or not RECEIVED.fullmatch(got[: len(got) - len(odd.data)]):
+                kept = as_relayed(odd.data)
+                if not got.endswith(kept) or not RECEIVED.fullmatch(got[: len(got) - len(kept)]):
                     wrong.append(f"{which} by {way} at {listener} is {got[:300]!r}")
             assert await client.say("QUIT") == "221 2.0.0 Bye"
             client.close()

@@ -19,7 +19,7 @@ from smtp_edge.features.builtin_sinks.disclaimer.sink import Disclaimer
 from smtp_edge.sinks.testing import ask
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
-from tests.e2e.corpora import FOLDERS, SETTINGS, TAKEN, Scene, Sender, files_of, with_crlf
+from tests.e2e.corpora import FOLDERS, SETTINGS, TAKEN, Scene, Sender, as_relayed, files_of, with_crlf
 from tests.support.servers.keeper import Keeper
 
 MESSAGES_MIN = 200
@@ -62,7 +62,8 @@ def test_nothing_is_changed_where_nothing_was_asked(scene: Scene) -> None:
         replies = {sender.send(who, data, "data") for who, data in sent.items()}
     assert [reply for reply in replies if not reply.startswith(TAKEN)] == []
     arrived = scene.arrived(set(sent))
-    assert [files[int(who[4:].partition("@")[0])].name for who, data in sent.items() if arrived[who] != data] == []
+    changed = [who for who, data in sent.items() if arrived[who] != as_relayed(data)]
+    assert [files[int(who[4:].partition("@")[0])].name for who in changed] == []
     assert not any(re.search(rb"^X-smtpmesh-", data, re.MULTILINE) for data in arrived.values())
 
 
