@@ -11,7 +11,6 @@ import pytest
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.sql import insert
 from smtp_edge.features.copies.states import TakeoverVerdict
-from smtp_edge.features.copies.votes import Electorate
 from smtp_edge.simulation import HostReply, InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.excuses import Ending, Excuse
 from smtp_edge.simulation.faults.schedule import FaultKind
@@ -299,9 +298,9 @@ def test_mail_that_stands_still_while_health_is_ok_breaks_an_invariant(monkeypat
 
 
 @pytest.mark.slow
-def test_new_mail_must_leave_the_last_machine_if_it_needs_no_majority(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Electorate, "find_any_ack_time", Electorate.find_quorum_ack_time)
-    with build_pair(copies=2, copies_takeover="alone") as mesh:
+def test_new_mail_must_leave_the_last_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("smtp_edge.features.copies.owner.FRESH_COUNT_MAX", 0)
+    with build_pair(copies=2) as mesh:
         mesh.relay("c")
         mesh.kill("b", at=4)
         mesh.kill("c", at=4)
