@@ -190,7 +190,8 @@ class Forwarder:
                 raise NoAnswerError(f"no answer within {duration(timeout_s)}") from None
             if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
                 reusable = False
-                raise NoAnswerError(f"the connection to {address} was lost") from None
+                way = "through other nodes" if self._node.gossip.is_distant(peer) else f"to {address}"
+                raise NoAnswerError(f"the connection {way} was lost") from None
             raise
         finally:
             if reusable and peer not in self._idle:

@@ -34,12 +34,20 @@ STAR = {name: {"[bcde]"} for name in "bcde"}
         (see("b", "abcde", "ab ac ad ae", closed=STAR), "closed-links"),
         (see("a", "abcde", "ab ac ad ae bc bd be"), None),
         (see("c", "abcde", "ab ac ad ae bc bd be"), "missing-links"),
+        (see("a", "abcdefg", "ab ac ad ae af ag bc cd de ef fg"), "missing-links"),
         (see("a", "abc", "ab ac", shows_all_links=False), None),
         (see("b", "abc", "ab ac", shows_all_links=False), "missing-links"),
     ],
 )
 def test_the_layout_decides(machines, obstacle):
     assert find_obstacle(machines) == obstacle
+
+
+@pytest.mark.parametrize("machines", [see("b", "abcd", closed={"a": {"c"}}), see("b", "abcd", "ab ad bc bd cd")])
+def test_a_keeper_that_can_call_a_majority_is_preferred(machines):
+    layout = Layout(had_copies=False)
+    layout.update(machines, 0)
+    assert (layout.obstacle, [name for name in "acd" if not layout.lacks_votes(name)]) == (None, ["d"])
 
 
 def follow(*views, had_copies=False):
