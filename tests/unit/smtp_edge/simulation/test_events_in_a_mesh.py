@@ -124,6 +124,19 @@ def test_events_wait_for_their_node_and_health_says_so(mesh):
     assert mesh.run_until(lambda: mesh.delivery_events, 30)
 
 
+def test_events_that_have_moved_are_no_stuck_mail_while_the_endpoint_is_down(mesh):
+    mesh.host("provider")
+    for name in ("b1", "b2"):
+        mesh.relay(name, ["provider"])
+    for relay in mesh.run(5).relays.values():
+        configure(relay, EventSettings(url=URL))
+        cut_off(relay)
+    mesh.load("b1", 2, until=mesh.now + 30)
+    mesh.run(120)
+    assert mesh.taken("b1", "b2") > 0
+    assert {finding.cause for finding in mesh.health()} == {"events-wait"}
+
+
 def test_a_node_that_reaches_the_endpoint_keeps_its_backlog(mesh, monkeypatch):
     monkeypatch.setattr("smtp_edge.simulation.smtp.endpoint.REQUEST_S", 2.0)
     start(mesh)
