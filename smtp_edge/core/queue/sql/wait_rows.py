@@ -21,6 +21,8 @@ from typing import Any
 
 import msgspec
 
+from router.binding import Binding, BoundExit
+from router.hop_ids import PEER_PREFIX
 from router.policy import ANY_WAY, RoutePolicy
 from router.priority import Priority
 from router.waiting import WaitReason
@@ -142,6 +144,20 @@ def decode_delivery(row: DeliveryRow) -> QueuedDelivery:
         )
     except UNREADABLE as error:
         raise CorruptRow(f"delivery {row.queue_id}/{row.copy}: {describe_error(error)}") from error
+
+
+def bind_to_named(columns: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the row of a delivery from another queue, bound to the exits that a sink had last named for it there."""
+    if columns["state"] not in OPEN_STATES or not columns.get("wait"):
+        return columns
+    try:
+        wait = decode_wait(DeliveryRow(**{name: columns[name] for name in DELIVERY_TYPES if name in columns}))
+    except UNREADABLE:
+        return columns
+    exits = tuple(BoundExit(hop_id) for hop_id in wait.named if not hop_id.startswith(PEER_PREFIX))
+    if not exits or wait.binding is not None or wait.provider:  # every node finds the provider in the header
+        return columns
+    return {**columns, **dict(zip(WAIT_NAMES, encode_wait(replace(wait, binding=Binding(exits))), strict=True))}
 
 
 def add_hold(columns: Mapping[str, Any], hold: Hold) -> Mapping[str, Any]:
