@@ -18,7 +18,7 @@ from router.binding import Binding
 from router.choice import exit_paths
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
-from router.decision import Hop, HopState, RouteQuery
+from router.decision import MX, Hop, HopState, RouteQuery
 from router.health.evidence import Evidence
 from router.health.faults import FaultId, Scope
 from router.health.streaks import ABOUT_MESSAGE_OR_SENDER, ExitRecord, Streak, is_persistent
@@ -99,7 +99,9 @@ class OpenExits:
             view = self.views.seek(named.class_id, named.hops, named.binding, now)
             self._watched[named] = self._list_openings(view, now)
             for opening in self._watched[named] - known:
-                opened.setdefault(named.class_id, set()).add(opening.hop)
+                is_own_domain = opening.hop.kind is MX and self.adjacency.get(opening.hop) is not None
+                if not is_own_domain:  # dead MX hosts seem open before each test, and their recovery wakes the mail
+                    opened.setdefault(named.class_id, set()).add(opening.hop)
         return opened
 
     def list_working(self, view: ClassView, now: float) -> set[Hop]:

@@ -105,7 +105,7 @@ class Explanations:
             cluster_backlog=total.backlog,
             cluster_mps=total.exit_mps,
             awaited=_list_awaited(decided) if self._awaits_turn(decided, choice, candidates) else (),
-            tiers=tiers,
+            tiers=() if view.named_hops else tiers,  # their order decides, and not their costs
             overflow_after_s=0.0 if query.urgent else view.destination.overflow_after_s,
         )
 
@@ -155,6 +155,9 @@ class Explanations:
         backlog = self.overflow.find_waiting(context.query.class_id, context.now)
         was_late = backlog is not None and context.now - backlog.late_at < STALE_S
         cost_max = self.overflow.compute_cost_max(context.query, view, context.now) if was_late or is_overflow else 0
+        if view.named_hops:
+            was_late = False
+            cost_max = -1
         working = [tier for tier in view.list_working_tiers() if not closed.closes(tier)]
         yielding = [
             tier for tier in working if all(context.is_excluded(hop, *gate.DEMOTION_REASONS) for hop in tier.hops)
