@@ -29,6 +29,8 @@ PLAIN_FIELDS = {
     b"x-mc-template": "mandrill",
 }
 """The providers, by the names of the fields that demand them whatever their values are."""
+ENCODED_BYTES_MAX = 4096
+"""A longer field with encoded words counts as unreadable, since decoding them can take quadratic time."""
 JsonObject = Mapping[str, Any]
 
 
@@ -75,6 +77,8 @@ def _find_provider(name: bytes, value: bytes) -> str:
     if name in PLAIN_FIELDS:
         return PLAIN_FIELDS[name]
     provider, demands = JSON_FIELDS[name]
+    if len(value) > ENCODED_BYTES_MAX and b"=?" in value:
+        return provider
     try:
         text = str(make_header(decode_header(value.decode("ascii", "replace"))))
         # Senders fold long objects at any place, and no key has a blank.

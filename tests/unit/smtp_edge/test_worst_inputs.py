@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import itertools
 import resource
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import pytest
 from smtp_edge.base.runtime.http_client import parse_retry_after
 from smtp_edge.base.smtp import report_mail
 from smtp_edge.base.smtp.subject import find_subject
+from smtp_edge.config.provider_demands import list_demanded_providers
 from smtp_edge.features.builtin_sinks.lists import held_copy, posts, requests
 from smtp_edge.features.builtin_sinks.lists.addresses import Role
 from smtp_edge.features.builtin_sinks.replication import applier, table_changes
@@ -86,6 +88,10 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], Iterator[bytes]]] = {
     ),
     "base/smtp/report_mail.py": (report_mail.parse_report_mail, list_messages(report_mail.READ_BYTES_MAX)),
     "base/smtp/subject.py": (find_subject, list_messages(2**20)),
+    "config/provider_demands.py": (
+        lambda value: list_demanded_providers(b"X-SMTPAPI: " + value),
+        itertools.chain(list_values(4096), list_values(2**20)),
+    ),
     "features/builtin_sinks/lists/requests.py": (
         lambda content: requests.read_commands(Role.REQUEST, "", content, ""),
         list_messages(requests.READ_BYTES_MAX),

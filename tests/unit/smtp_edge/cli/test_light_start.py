@@ -103,7 +103,9 @@ LIBRARIES = {
 NODE_PACKAGES = ("router", "gossip", "smtp_edge.core", "smtp_edge.control", "smtp_edge.features", "smtp_edge.sinks",
                  "smtp_edge.node", "smtp_edge.daemon", "smtp_edge.admin.calls", "smtp_edge.admin.server")  # fmt: skip
 SHARED = {
-    "router": "addresses class_ids decision hop_ids patterns policy priority reading settings terms value waiting",
+    "router": (
+        "addresses binding class_ids decision hop_ids patterns policy priority reading settings terms value waiting"
+    ),
     "router.limits": "limit",
     "router.refusals": "objections",
     "router.sites": "naming",
