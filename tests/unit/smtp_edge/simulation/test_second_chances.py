@@ -139,7 +139,8 @@ def test_mail_does_not_wait_behind_the_test_of_a_dead_domain(mesh, nodes, via):
     mesh.block("a", "site0")
     send(mesh, "r@d0.test", 1, 15)
     later = send(mesh, "r{}@d0.test", 10, 1)
-    assert sum(find_longest_s(mesh, [name]) > 1 for name in later) == 1
+    tests_count = 0 if "b" in nodes else 1  # a node that has reached no MX host leaves the domain to its peer
+    assert sum(find_longest_s(mesh, [name]) > 1 for name in later) == tests_count
 
 
 @OTHER_WAYS
