@@ -11,6 +11,7 @@ import pytest
 from tests.long_form import FULL
 from tests.support.processes.operator_commands import ask, list_deliveries, stop
 from tests.support.processes.releases import RELEASES
+from tests.support.processes.scene import wait_until
 from tests.support.processes.upgrade import Upgrade
 from tests.support.servers.postgresql import postgresql
 
@@ -18,6 +19,7 @@ COPIES = '[queue]\ncopies = 2\ncopies_takeover = "alone"\nin_doubt_hold_s = 1\n'
 WITH_SQLITE = RELEASES if FULL else (RELEASES[0], RELEASES[-1])
 WITH_ALL_STORES = RELEASES[1:] if FULL else RELEASES[-1:]
 """The first release had no second copies, no PostgreSQL and no exports."""
+WITH_SAVED_MEMBERS = RELEASES[RELEASES.index("3f25531a") :]
 
 
 @pytest.fixture
@@ -64,8 +66,11 @@ def test_an_upgraded_keeper_delivers_the_copies_of_a_dead_owner(folder: Path, st
     upgrade.cluster.kill(keeper.name)
     upgrade.cluster.kill(owner.name)
     upgrade.start_upgraded(keeper)
-    assert ask(keeper, "node", "forget", "relay-a").exit_code == 0
-    upgrade.check_mail(keeper)
+    if release in WITH_SAVED_MEMBERS:
+        assert ask(keeper, "node", "forget", "relay-a").exit_code == 0
+        upgrade.check_mail(keeper)
+    else:  # the keeper does not know the owner's name. It takes over, but sends only when the owner is back.
+        wait_until(lambda: len(list_deliveries(keeper, "--local")) == len(BODIES), 90, "the keeper has the mail")
 
 
 @pytest.mark.peer("initdb")
