@@ -12,7 +12,7 @@ from tests.long_form import FULL
 from tests.support.processes.operator_commands import ask, list_deliveries, stop
 from tests.support.processes.releases import RELEASES
 from tests.support.processes.scene import wait_until
-from tests.support.processes.upgrade import Upgrade
+from tests.support.processes.upgrade import BODIES, Upgrade
 from tests.support.servers.postgresql import postgresql
 
 COPIES = '[queue]\ncopies = 2\ncopies_takeover = "alone"\nin_doubt_hold_s = 1\n'
