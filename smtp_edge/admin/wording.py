@@ -11,7 +11,8 @@ from router.class_ids import split_class_id
 from router.hop_ids import PEER_PREFIX, name_hop
 from router.settings import BACKUP_COST
 from smtp_edge.base.monitoring.amounts import count_of, duration, join_with_and
-from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding, Level
+from smtp_edge.base.monitoring.causes import Level
+from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.history_lines import (
     AttemptLine,

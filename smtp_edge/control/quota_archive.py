@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.shared_facts.archive import ADVICE, LOAD_WAIT_S, LOOK_S, SAVE_WAIT_S

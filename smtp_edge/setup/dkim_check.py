@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from smtp_edge.base.dns.answer import LookupFailed
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.outside_server import ServerOut
 from smtp_edge.base.runtime.watched_files import read_file_version

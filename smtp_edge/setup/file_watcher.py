@@ -12,7 +12,7 @@ from typing import Any
 
 import structlog
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.watched_files import Watched
 

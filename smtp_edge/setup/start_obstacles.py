@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.endpoints import Endpoint

@@ -1,4 +1,4 @@
-"""The recipe of docs/on-call.md for mail that a provider has lost, as a shell runs it at two real nodes."""
+"""The recipe of docs/canaries.md for mail that a provider has lost, as a shell runs it at two real nodes."""
 
 import os
 import re
@@ -21,7 +21,7 @@ ALIASES = '[[sink]]\nuse = "aliases"\nwith = {{ path = "{}", domains = ["demo.te
 
 
 def read_recipe():
-    section = (SOURCE_ROOT / "docs/on-call.md").read_text().partition("## Send lost mail again")[2]
+    section = (SOURCE_ROOT / "docs/canaries.md").read_text().partition("## Send lost mail again")[2]
     return re.search(r"(?s)```sh\n(.*?)```", section)[1]
 
 

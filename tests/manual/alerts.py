@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from tests.manual.markdown import ROOT
 
 RULES = ROOT / "deploy" / "monitoring" / "alerts.yml"

@@ -7,7 +7,8 @@ from dataclasses import replace
 from prometheus_client.metrics_core import Metric
 
 from smtp_edge.admin.metrics.families import build_families
-from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.causes import Cause
+from smtp_edge.base.monitoring.findings import Finding
 from tests.manual.alerts import Alert, read_alerts
 from tests.manual.markdown import build_entry, build_page, convert_plain, list_code, wrap
 from tests.unit.smtp_edge.admin.metric_samples import SAMPLE

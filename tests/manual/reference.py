@@ -1,8 +1,9 @@
 """The generated pages, each with the function that returns its text."""
 
-from tests.manual import commands, keys, log_events, metrics, sinks
+from tests.manual import causes, commands, keys, log_events, metrics, sinks
 
 RENDERERS = {
+    "on-call.md": causes.render,
     "reference-commands.md": commands.render,
     "reference-keys.md": keys.render,
     "reference-sinks.md": sinks.render,

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import Variant
+from smtp_edge.base.monitoring.causes import Variant
 from smtp_edge.features.notify.incidents import PENDING_BY_CAUSE_S, PENDING_BY_VARIANT_S
 from tests.repository.monitoring_files import MONITORING, PROMTOOL
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import click
 import pytest
 
-from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.cli import cli
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.receive.session.refusal_log import STAGES
@@ -57,12 +56,6 @@ def test_every_key_has_an_entry() -> None:
 def test_every_metric_has_an_entry() -> None:
     names = {re.sub(r"_(bucket|count|sum)$", "", line.split()[1]) for line in list_metrics()}
     assert names <= {*re.findall(r"(?m)^- `(\w+)`", read("metrics"))}
-
-
-def test_the_entry_of_each_finding_has_its_usual_level() -> None:
-    entries = re.findall(r"(?ms)^### (\S+)$(.*?)(?=^#|\Z)", (DOCS / "on-call.md").read_text("utf-8"))
-    levels = {name: re.findall(r"Usual level: (\w+)", text) or ["warning"] for name, text in entries}
-    assert levels == {cause: [cause.level.word] for cause in Cause}
 
 
 def test_every_stage_of_a_refusal_has_a_log_event() -> None:

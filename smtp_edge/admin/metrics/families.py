@@ -26,8 +26,9 @@ from gossip.status import GossipStats, MemberState
 from router.decision import HopState
 from smtp_edge import __version__
 from smtp_edge.admin.metrics.sample import HOPS_MAX, OTHER, MetricsSample
+from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.base.monitoring.counters import Counters
-from smtp_edge.base.monitoring.findings import Cause, Finding, Variant
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, Histogram
 from smtp_edge.base.monitoring.log_stream import read_log_loss
 from smtp_edge.base.monitoring.overload import Overload, Readings

@@ -10,8 +10,9 @@ import math
 import time
 from collections.abc import Callable
 
+from smtp_edge.base.monitoring.causes import Cause, Level, Variant
 from smtp_edge.base.monitoring.error_text import tidy_error_text
-from smtp_edge.base.monitoring.findings import TEXT_CHARACTERS_MAX, Cause, Failure, Finding, Level, Variant
+from smtp_edge.base.monitoring.findings import TEXT_CHARACTERS_MAX, Failure, Finding
 
 PROBLEMS_COUNT_MAX = 100
 """The most problems that a node shows. Beyond this, the one that was reported longest ago is dropped."""

@@ -15,8 +15,8 @@ from typing import Any
 
 import structlog
 
+from smtp_edge.base.monitoring.causes import CRITICAL, WARNING, Cause
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause
 from smtp_edge.base.monitoring.problems import Problems
 
 log = structlog.get_logger()

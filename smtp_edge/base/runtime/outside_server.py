@@ -30,8 +30,8 @@ from weakref import WeakKeyDictionary
 
 import structlog
 
+from smtp_edge.base.monitoring.causes import CRITICAL, Cause, Variant
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.monitoring.findings import CRITICAL, Cause, Variant
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.unix_sockets import connect_unix
 from smtp_edge.config.values.networks import parse_address

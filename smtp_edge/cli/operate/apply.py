@@ -15,8 +15,8 @@ import click
 
 from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import Failure
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.error_text import ExplainedError, tidy_error_text
-from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.cli.operate.reload import RELOAD_MAX_S
 from smtp_edge.cli.shared.all_nodes import Caller
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, fail

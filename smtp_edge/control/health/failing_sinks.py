@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from smtp_edge.base.monitoring.findings import CRITICAL, NOTE, WARNING, Cause, Finding
+from smtp_edge.base.monitoring.causes import CRITICAL, NOTE, WARNING, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.runtime.outside_server import REMEMBERED_S
 from smtp_edge.sinks.engine.chain import ACCEPT, BREAK_AFTER, QUARANTINE, TEMPFAIL, Binding

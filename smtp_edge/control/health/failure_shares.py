@@ -23,7 +23,8 @@ from operator import itemgetter
 
 from router.class_ids import MX_VIA
 from router.reading import About, Stage
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Failure, Finding, Variant, merge_findings
+from smtp_edge.base.monitoring.causes import CAUSES, NOTE, WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import Failure, Finding, merge_findings
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext, ReplyReader
@@ -81,7 +82,7 @@ async def watch_shares(context: Context) -> None:
             dated = [item async for item in context.store.finder.read_counts(until_s - PERIOD_S, until_s)]
             quarters = [counts for _, counts in sorted(dated, key=itemgetter(0))]
             for finding in shown:
-                context.problems.clear(Cause(finding.cause), finding.subject)
+                context.problems.clear(CAUSES[finding.cause], finding.subject)
             shown = judge_shares(quarters, context.configuration.reader)
             for finding in shown:
                 _show(context.problems, finding)
@@ -112,7 +113,7 @@ def judge_shares(quarters: Sequence[Counts], reader: ReplyReader = SHIPPED_READE
 
 def _show(problems: Problems, finding: Finding) -> None:
     problems.show(
-        Cause(finding.cause),
+        CAUSES[finding.cause],
         finding.subject,
         finding.text,
         level=finding.level,

@@ -20,17 +20,8 @@ from gossip.status import MemberState
 from router.class_ids import DIRECT_PREFIX, name_route
 from router.decision import HopState
 from smtp_edge.base.monitoring.amounts import count_deliveries, count_of, duration, join_with_and
-from smtp_edge.base.monitoring.findings import (
-    CRITICAL,
-    DNS_SUBJECT,
-    NOTE,
-    WARNING,
-    Cause,
-    Finding,
-    Level,
-    Variant,
-    merge_findings,
-)
+from smtp_edge.base.monitoring.causes import CRITICAL, NOTE, WARNING, Cause, Level, Variant
+from smtp_edge.base.monitoring.findings import DNS_SUBJECT, Finding, merge_findings
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
 from smtp_edge.control.health.differences import find_differences, find_odd, find_split_sinks

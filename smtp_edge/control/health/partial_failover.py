@@ -15,7 +15,8 @@ from typing import NamedTuple
 from router.decision import ACCEPTED, Hop, HopKind
 from router.reading import ABOUT_A_LIMIT, About, Reading, Stage
 from smtp_edge.base.monitoring.amounts import join_with_and
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.causes import WARNING, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptResult

@@ -15,7 +15,8 @@ from router.decision import ACCEPTED, Hop, HopKind
 from router.limits.learned import LONG_PAUSE_S, TRIAL_MAX_S
 from router.reading import ABOUT_A_LIMIT, Reading
 from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Failure, Finding, Variant
+from smtp_edge.base.monitoring.causes import WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import Failure, Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.send.attempt import AttemptResult

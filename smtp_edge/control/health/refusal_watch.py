@@ -20,7 +20,8 @@ from router.health.faults import Fault, Scope
 from router.health.streaks import Streak
 from router.reading import About
 from smtp_edge.base.monitoring.amounts import duration, join_with_and
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Finding, Variant
+from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.replies.reader import suggest_entry
 from smtp_edge.base.storage.errors import StoreError

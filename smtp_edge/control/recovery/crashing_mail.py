@@ -16,7 +16,7 @@ import msgspec
 import structlog
 
 from gossip.durable_file import replace_file
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, find_culprit
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context

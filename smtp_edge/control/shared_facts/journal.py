@@ -22,7 +22,7 @@ from typing import ClassVar, NamedTuple, TypeVar
 import msgspec
 
 from gossip.durable_file import replace_file
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import structlog
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.active_set import ActiveSet
 from smtp_edge.core.dispatch.context import Context

@@ -28,7 +28,7 @@ from itertools import takewhile
 
 import structlog
 
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause
+from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.base.smtp.received import FROM_PEER

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 from gossip.linkstate import NodeId
 from router.policy import PolicyRefusal
-from smtp_edge.base.monitoring.findings import Cause, Level
+from smtp_edge.base.monitoring.causes import Cause, Level
 from smtp_edge.core.queue.entry import Claim
 
 FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]

@@ -7,7 +7,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from smtp_edge.base.monitoring.amounts import count_of, duration
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, DoubtfulMail, Failure, Finding, Variant
+from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import DoubtfulMail, Failure, Finding
 from smtp_edge.config.sections.canary import CanarySettings
 from smtp_edge.features.canary.record import (
     JUNK_MIN,

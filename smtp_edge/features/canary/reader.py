@@ -8,8 +8,8 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.base.monitoring.findings import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.late_import import import_late
 from smtp_edge.config.settings import Settings

@@ -36,7 +36,7 @@ import structlog
 
 from gossip.linkstate import NodeId
 from gossip.status import MembershipView
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.store import DatabaseStore

@@ -16,7 +16,7 @@ import structlog
 
 from router.decision import PEER
 from router.value import value
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType

@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding, Variant
+from smtp_edge.base.monitoring.causes import WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.control.shared_facts.journal import Fact, decode_body
 

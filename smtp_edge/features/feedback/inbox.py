@@ -27,7 +27,8 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.causes import WARNING, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.shared_facts.journal import Fact, Journal, JournalError, decode_body, encode_body
 from smtp_edge.core.dispatch.context import Context

@@ -23,7 +23,8 @@ from datetime import UTC, datetime
 import msgspec
 from msgspec.structs import replace
 
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.causes import WARNING, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.control.shared_facts.journal import Fact, decode_body, encode_body
 
 DENIAL_KIND = "denial"

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gossip.transport.local_member import Gossip
-from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.causes import Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.settings import Settings
 from smtp_edge.control.shared_facts.journal import Journal

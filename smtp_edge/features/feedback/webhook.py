@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems, tidy_line
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
 from smtp_edge.base.runtime.watched_files import Watched

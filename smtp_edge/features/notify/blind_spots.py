@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from gossip.status import MemberState, MemberStatus
-from smtp_edge.base.monitoring.findings import Cause, Variant
+from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.control.health.judge import AWAY, EFFECT_OF, NAME_NO_CAUSE
 from smtp_edge.features.notify.incidents import ABSENCES, OUTAGES, Alert
 

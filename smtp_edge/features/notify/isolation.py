@@ -16,7 +16,7 @@ import math
 from collections.abc import Iterable, Sequence
 
 from gossip.status import MemberState, MemberStatus
-from smtp_edge.base.monitoring.findings import Cause, Variant
+from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.control.health.judge import AWAY
 from smtp_edge.features.notify.board import Board
 from smtp_edge.features.notify.incidents import ABSENCES, NOT_ANSWERING, Alert, Incident, Incidents, News

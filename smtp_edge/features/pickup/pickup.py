@@ -22,7 +22,7 @@ from pathlib import Path
 import structlog
 
 from router.policy import Submission
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.smtp.address import can_exist, parse_mailbox
 from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, open_dropped, prepare_folder
 from smtp_edge.base.smtp.line_ends import TextChunks

@@ -13,7 +13,7 @@ import psycopg
 import structlog
 
 from gossip.durable_file import replace_file
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause
+from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql.connection import Connection

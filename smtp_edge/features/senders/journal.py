@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from gossip.durable_file import write_all
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
 from smtp_edge.base.storage.spool import sync, sync_directory

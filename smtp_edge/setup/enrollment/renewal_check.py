@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Iterable
 
 from gossip.pki.identity import Identity
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.settings import ClusterSettings
 from smtp_edge.config.values.endpoints import AUTHORITY_PORT

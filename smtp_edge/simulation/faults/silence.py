@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from smtp_edge.base.monitoring.findings import Cause, Finding
+from smtp_edge.base.monitoring.causes import Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.simulation.faults.audit import Audit, InvariantError
 from smtp_edge.simulation.faults.excuses import Disks
 from smtp_edge.simulation.faults.stranding import is_put_off

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Iterator
 
-from smtp_edge.base.monitoring.findings import Cause, Finding
-from smtp_edge.base.runtime.manual import find_manual
+from smtp_edge.base.monitoring.causes import CAUSES, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.tools.web.nodes import Json
 
 OF_PROVIDERS = (
@@ -40,6 +39,7 @@ VIEWS: dict[str, tuple[str, str, Json]] = {
 }
 """The text, the view and the query of the link that belongs to a cause."""
 COMMAND_IN_BRACKETS = re.compile(r" \(`smtpmesh [^()]*\)")
+LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
 
 
 def word_reason(finding: Finding) -> str:
@@ -64,10 +64,8 @@ def _build_link(text: str, view: str, query: Json) -> Json:
     return {"text": text, "view": view, "query": query}
 
 
-def read_entries() -> dict[str, str]:
-    """Return the first paragraph of each entry of the on-call page, by cause, without the addresses of its links."""
-    page = ""
-    with contextlib.suppress(OSError):
-        page = (find_manual() / "docs" / "on-call.md").read_text("utf-8")
-    entries = re.findall(r"(?m)^### (\S+)\n\n((?:.+\n)+)", page)
-    return {cause: re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(text.split())) for cause, text in entries}
+def explain_cause(name: str) -> str:
+    """Return the first paragraph of a cause's entry, without the addresses of its links."""
+    text = CAUSES[name].entry.text if name in CAUSES else ""
+    paragraph = " ".join(text.partition("\n\n")[0].split())
+    return LINK.sub(r"\1", paragraph)

@@ -8,7 +8,7 @@ import time
 import structlog
 
 from smtp_edge.admin.client.outages import DAY_S, gather_sightings, merge_sightings
-from smtp_edge.tools.web.advice import read_entries
+from smtp_edge.tools.web.advice import explain_cause
 from smtp_edge.tools.web.graph import build_graph, list_routes
 from smtp_edge.tools.web.history import convert_outages
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
@@ -36,7 +36,6 @@ class LivePage:
         self.page: Json = {"error": ""}
         """Until a node has answered, the only key is `error`."""
         self._rates = Rates()
-        self._entries = read_entries()
         self._sample: Sample | None = None
         self._outages: Json = {"events": []}
         """The latest outages, and once they have been read, the nodes whose records they lack."""
@@ -106,7 +105,7 @@ class LivePage:
         self._rates.record(sample.at, counts)
         page = build_page(sample, self._rates.read())
         for finding in page["findings"]:
-            finding["help"] = self._entries.get(finding["cause"], "")
+            finding["help"] = explain_cause(finding["cause"])
         stopped = {route for finding in sample.findings for route in finding.routes}
         routes = list_routes(page["classes"], stopped, sample.relays.values())
         self._sample = sample

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from router.decision import OutcomeKind
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.simulation.faults.history import Trouble
 from smtp_edge.testing.process import ChildProcess
 from tests.bench.lab.bars import Row, bar, exit_code, show

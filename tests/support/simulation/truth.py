@@ -10,7 +10,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from smtp_edge.base.monitoring.findings import Cause, Finding, merge_findings
+from smtp_edge.base.monitoring.causes import Cause
+from smtp_edge.base.monitoring.findings import Finding, merge_findings
 from tests.support.simulation.lasting_faults import (
     OF_DISKS,
     OF_HOSTS,

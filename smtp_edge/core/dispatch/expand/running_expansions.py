@@ -7,7 +7,7 @@ from functools import partial
 
 import structlog
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.runtime.outside_server import on_slow_call
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost

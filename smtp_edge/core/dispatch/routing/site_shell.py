@@ -11,7 +11,7 @@ import structlog
 from router.decision import Hop
 from router.engine import RoutingEngine
 from router.sites.site import Site
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.send.delivery_client import DeliveryClient

@@ -8,7 +8,8 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import TYPE_CHECKING
 
 from smtp_edge.base.dns.client_names import ClientNames, find_names
-from smtp_edge.base.monitoring.findings import DNS_SUBJECT, NOTE
+from smtp_edge.base.monitoring.causes import NOTE
+from smtp_edge.base.monitoring.findings import DNS_SUBJECT
 from smtp_edge.config.settings import DnsSettings
 from smtp_edge.config.values.networks import parse_address
 

@@ -25,7 +25,8 @@ import msgspec
 
 from gossip.durable_file import replace_file
 from smtp_edge.auth.guard import remember
-from smtp_edge.base.monitoring.findings import NOTE, WARNING, Cause, Failure, Level, Variant
+from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause, Level, Variant
+from smtp_edge.base.monitoring.findings import Failure
 from smtp_edge.base.monitoring.problems import Problems, tidy_line
 from smtp_edge.core.receive.policy.known_logins import KnownLogins, Origin, SavedLogins
 from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED

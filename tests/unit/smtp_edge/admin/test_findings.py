@@ -21,7 +21,8 @@ from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.admin.client.health import NodeState, merge_answers
 from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample
-from smtp_edge.base.monitoring.findings import CRITICAL, DNS_SUBJECT, WARNING, Cause, Finding, Variant
+from smtp_edge.base.monitoring.causes import CRITICAL, WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import DNS_SUBJECT, Finding
 from smtp_edge.cli import cli
 from smtp_edge.control.health.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
 from smtp_edge.control.health.judge import judge

@@ -115,7 +115,6 @@ SHARED = {
     "smtp_edge.control.health": "differences facts judge",
     "smtp_edge.core.queue": "entry history_lines outage_terms query queue_ids selection wait",
     "smtp_edge.core.receive.listeners": "listen_address",
-    "smtp_edge.features.notify": "words",
     "smtp_edge.sinks.message": "fields mime preview",
 }
 """The modules in `NODE_PACKAGES` that are no running part: values, names, and the rules that commands apply too."""

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from router.decision import Hop
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.control.orders.book import FILE
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.simulation import Mesh

@@ -2,7 +2,7 @@
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import NOTE
+from smtp_edge.base.monitoring.causes import NOTE
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
 from tests.long_form import for_release

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import CRITICAL
+from smtp_edge.base.monitoring.causes import CRITICAL
 from smtp_edge.simulation import HostReply
 from smtp_edge.sinks.api import NextHop, Route, Sink
 from smtpmesh.admin.v1 import admin_pb2 as pb

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING
+from smtp_edge.base.monitoring.causes import CRITICAL, WARNING
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.bench.lab.rule_scenarios import all_hosts_slow_down
 from tests.long_form import for_release

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.simulation import Mesh
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import NOTE, WARNING
+from smtp_edge.base.monitoring.causes import NOTE, WARNING
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.mesh import running
 from tests.support.simulation.on_call import HOUR, MINUTE, PAUSED, open_site

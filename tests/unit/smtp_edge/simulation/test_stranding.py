@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from router.choice.peers import PeerChooser
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.selection import Selection

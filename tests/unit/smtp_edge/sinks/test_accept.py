@@ -7,7 +7,7 @@ import asyncio
 import pytest
 import structlog
 
-from smtp_edge.base.monitoring.findings import NOTE, Cause
+from smtp_edge.base.monitoring.causes import NOTE, Cause
 from smtp_edge.control.health.failing_sinks import SKIPPED_SIGNER_S, find_failing_sinks
 from smtp_edge.sinks.api import Accept, Message, Reject, Sink, Verdict
 from smtp_edge.sinks.engine.chain import Binding

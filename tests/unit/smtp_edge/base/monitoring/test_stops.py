@@ -2,7 +2,8 @@
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import CRITICAL, Cause, Finding
+from smtp_edge.base.monitoring.causes import CRITICAL, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.stops import list_stops
 
 

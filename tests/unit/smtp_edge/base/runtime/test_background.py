@@ -6,7 +6,8 @@ import pytest
 import uvloop
 from structlog.testing import capture_logs
 
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding
+from smtp_edge.base.monitoring.causes import WARNING, Cause
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.problems import PROBLEMS_COUNT_MAX, Problems
 from smtp_edge.base.runtime import background
 from smtp_edge.base.runtime.background import BackgroundTasks, handle_loop_errors

@@ -15,7 +15,7 @@ from gossip.linkstate import WaitingMail
 from gossip.pki.expiry import CertificateEnd, CertificateKind
 from gossip.status import MemberState, MemberStatus
 from router.decision import AttemptOutcome, Hop, OutcomeKind
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause
+from smtp_edge.base.monitoring.causes import CRITICAL, WARNING, Cause
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.store import DatabaseStore

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import Variant
+from smtp_edge.base.monitoring.causes import Variant
 from smtp_edge.control.health.failure_shares import judge_shares
 from smtp_edge.core.queue.tally import NAMES_STORED, Bounce, Counts, Quarter
 

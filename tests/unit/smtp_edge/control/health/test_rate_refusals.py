@@ -8,7 +8,8 @@ import pytest
 
 from router.decision import Hop, OutcomeKind
 from router.reading import Stage
-from smtp_edge.base.monitoring.findings import WARNING, Cause, Finding, Variant
+from smtp_edge.base.monitoring.causes import WARNING, Cause, Variant
+from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext
 from smtp_edge.control.health.facts import HealthInputs
 from smtp_edge.control.health.judge import judge

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from smtp_edge.auth.users import hash_password
-from smtp_edge.base.monitoring.findings import WARNING
+from smtp_edge.base.monitoring.causes import WARNING
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.checks.listeners import find_problems
 from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, ListenerSettings

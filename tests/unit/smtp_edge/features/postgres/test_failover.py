@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreInUse
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, utc_now

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from smtp_edge.admin.client.health import NodeState
-from smtp_edge.base.monitoring.findings import CRITICAL, WARNING, Cause, DoubtfulMail, Finding
-from smtp_edge.tools.web.advice import read_entries
+from smtp_edge.base.monitoring.causes import CRITICAL, WARNING, Cause
+from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding
+from smtp_edge.tools.web.advice import explain_cause
 from smtp_edge.tools.web.page_data import build_page, split_numbers
 from smtp_edge.tools.web.rates import Key
 from smtp_edge.tools.web.sample import Sample
@@ -178,8 +179,9 @@ def test_a_link_takes_the_place_of_a_command_in_brackets() -> None:
 
 
 def test_every_cause_has_its_entry_of_the_manual_as_plain_text() -> None:
-    entries = read_entries()
-    assert [cause for cause in Cause if "](" in entries.get(cause, "](")] == []
+    assert [cause for cause in Cause if "](" in (explain_cause(cause) or "](")] == []
+    assert explain_cause("low-headroom").startswith("The node is close to being overloaded. It still accepts mail")
+    assert explain_cause("of-a-later-release") == ""
 
 
 def test_a_provider_has_the_newest_canary_that_any_node_knows() -> None:

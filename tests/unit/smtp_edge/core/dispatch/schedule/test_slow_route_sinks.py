@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import Cause
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.core.dispatch import lines
 from smtp_edge.core.dispatch.schedule import sink_chooser
 from smtp_edge.core.dispatch.settle import faults

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from smtp_edge.auth.users import hash_password
-from smtp_edge.base.monitoring.findings import NOTE, WARNING
+from smtp_edge.base.monitoring.causes import NOTE, WARNING
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.config.diff import compare
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings, apply_own_defaults

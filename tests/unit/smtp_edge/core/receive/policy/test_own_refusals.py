@@ -2,7 +2,7 @@
 
 import pytest
 
-from smtp_edge.base.monitoring.findings import Variant
+from smtp_edge.base.monitoring.causes import Variant
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.core.receive.policy.client_limits import CLIENT_FULL
 from smtp_edge.core.receive.policy.own_refusals import CLIENTS_MAX, FILE, HAVE_OTHER_FINDINGS, OwnRefusals
