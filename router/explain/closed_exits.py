@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from gossip.linkstate import LinkStatus, Snapshot
+from gossip.linkstate import Snapshot
 from router.choice.tier import Tier
 from router.decision import Hop, HopState
+from router.explain.advertised import merge_conditions
 from router.explain.conditions import Condition
 from router.health.faults import FaultKind
 from router.health.live_peers import is_live_peer
+from router.links.fault_list import OTHER_CLASS
 from router.planning.topology import Arc
 from router.reading import About
 
@@ -52,10 +54,10 @@ def find_closed(
 
 
 def _fails_at_all_others(hop: Hop, node_id: str, snapshot: Snapshot) -> bool:
-    """Return True if other nodes use a host, and each reports that it is down or hangs."""
+    """Return True if other nodes use a host, and each reports that it takes no mail."""
     others = (node for node in snapshot.nodes if node.node_id != node_id and is_live_peer(node, snapshot))
     links = [link for node in others for link in node.links if link.hop == hop.id]
-    return bool(links) and all(link.status is LinkStatus.DOWN or link.hang is not None for link in links)
+    return bool(links) and not merge_conditions(links, OTHER_CLASS).takes_mail
 
 
 def _is_of_all_nodes(condition: Condition) -> bool:

@@ -14,6 +14,7 @@ from gossip.linkstate import LinkState, NodeInfo
 from router.choice.class_view import ClassView
 from router.choice.class_views import ClassViews
 from router.decision import Hop, HopKind, HopState
+from router.explain.advertised import read_condition
 from router.explain.conditions import HopConditions
 from router.links.adjacency import Adjacency
 from router.links.measured_link import MeasuredLink
@@ -110,6 +111,7 @@ class UserGraphs:
         A node that is away has no edges, because its last advertisement stays for long after its death.
         """
         edges: Edges = {}
+        class_id = destination.served_as if destination is not None else ""
         away = set(self._views.topology.snapshot.away)
         for (relay, head), edge in self._views.topology.view(destination, excluded).edges.items():
             if relay in away:
@@ -117,7 +119,7 @@ class UserGraphs:
             is_any_domain = head == ANY_DOMAIN
             if relay != self._node_id or (is_any_domain and destination is None):
                 end = destination.class_id if is_any_domain and destination is not None else _hop_id(head)
-                edges[_hop_id(relay), end] = _describe_advertised(edge)
+                edges[_hop_id(relay), end] = _describe_advertised(edge, class_id)
         return edges
 
     def _add_arrival(self, edge: dict[str, Any], head: str) -> dict[str, Any]:
@@ -156,10 +158,10 @@ def _describe_relay(info: NodeInfo) -> dict[str, Any]:
     return {"name": info.name, "kind": "relay", "zone": info.zone, "tags": info.tags, "transit": transit}
 
 
-def _describe_advertised(edge: dict[str, Any]) -> dict[str, Any]:
+def _describe_advertised(edge: dict[str, Any], class_id: str) -> dict[str, Any]:
     link: LinkState = edge["link"]
     measured = {key: edge[key] for key in ("weight", "availability", "reliability", "capacity_mps", "latency_s")}
-    return {**measured, "cost": link.cost, "state": link.status.name.lower(), "tags": link.tags}
+    return {**measured, "cost": link.cost, "state": read_condition(link, class_id).value, "tags": link.tags}
 
 
 def _describe_measured(link: MeasuredLink, arc: Arc, state: HopState, now: float) -> dict[str, Any]:

@@ -1864,6 +1864,8 @@ class Link(_message.Message):
     CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
+    REFUSING_FOR_FIELD_NUMBER: _builtins.int
+    USUAL_CONDITION_FIELD_NUMBER: _builtins.int
     origin: _builtins.str
     origin_name: _builtins.str
     hop: _builtins.str
@@ -1892,11 +1894,17 @@ class Link(_message.Message):
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
     condition: _builtins.str
-    """The state as in HostCondition, as far as the node that answers knows it, or no-news if the origin is unreachable."""
+    """The state as in HostCondition at the origin, or no-news if the origin is unreachable."""
+    usual_condition: _builtins.str
+    """the state for all other classes, as the origin has last advertised it"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def refusing_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the classes whose mail the smart host refuses, if it takes other mail"""
+
     def __init__(
         self,
         *,
@@ -1922,10 +1930,12 @@ class Link(_message.Message):
         capacity_proven: _builtins.bool = ...,
         site: _builtins.str = ...,
         condition: _builtins.str = ...,
+        refusing_for: _abc.Iterable[_builtins.str] | None = ...,
+        usual_condition: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "refusing_for", b"refusing_for", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls", "usual_condition", b"usual_condition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -934,6 +934,8 @@ class LinkPayload(_message.Message):
     FAULT_FIELD_NUMBER: _builtins.int
     PACE_FIELD_NUMBER: _builtins.int
     HAS_NEVER_ANSWERED_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    REFUSING_FOR_FIELD_NUMBER: _builtins.int
     CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
     MORE_CLASSES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
@@ -967,6 +969,8 @@ class LinkPayload(_message.Message):
     """the rate that limits the smart host; for people"""
     has_never_answered: _builtins.bool
     """the link is down, and has not worked since the origin started"""
+    condition: _builtins.str
+    """the state of a smart host as the origin shows it to operators"""
     capacity_proven: _builtins.bool
     """the link has been full lately, so that its capacity is measured"""
     more_classes: _builtins.bytes
@@ -994,6 +998,10 @@ class LinkPayload(_message.Message):
     @_builtins.property
     def hang(self) -> Global___HangReportPayload:
         """absent: the smart host answers the origin's mail"""
+
+    @_builtins.property
+    def refusing_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the classes for which that is "refusing" instead; "" stands for all mail"""
 
     @_builtins.property
     def counts(self) -> Global___AttemptCountsPayload:
@@ -1033,6 +1041,8 @@ class LinkPayload(_message.Message):
         fault: _builtins.str = ...,
         pace: _builtins.str = ...,
         has_never_answered: _builtins.bool = ...,
+        condition: _builtins.str = ...,
+        refusing_for: _abc.Iterable[_builtins.str] | None = ...,
         capacity_proven: _builtins.bool = ...,
         more_classes: _builtins.bytes = ...,
         counts: Global___AttemptCountsPayload | None = ...,
@@ -1043,7 +1053,7 @@ class LinkPayload(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "refusal_counts", b"refusal_counts", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "refusing_for", b"refusing_for", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
