@@ -10,7 +10,7 @@ A record has one line for each answer of the router, each attempt and probe with
 From time to time it also has what the admin service shows: the routes, an explanation, a forecast and the graph. The
 clusters are those of `lab/recorded_clusters.py`, and some seeds of `bench custody`, which add random faults.
 
-With --routing-only, what the admin service shows may differ.
+With --routing-only, what the admin service shows may differ, and so may the advertised conditions, which it shows.
 
 The records stay in `build/decisions`. The exit code is 1 if one of them differs.
 """
@@ -23,6 +23,7 @@ import contextlib
 import hashlib
 import itertools
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -52,6 +53,7 @@ LOOK_COUNT = 18
 SHOWN = "shown at "
 """Begins each line with the answer to an admin call."""
 SHOWN_CHARACTERS_MAX = 600
+CONDITION = re.compile(r", condition='[\w-]*', refusing_for=\([^)]*\)")
 
 
 def write_record(name: str, path: Path) -> None:
@@ -155,7 +157,8 @@ def record_all(source: Path, folder: Path, names: Sequence[str], processes: int)
 
 
 def read_record(path: Path, *, routing_only: bool) -> list[str]:
-    return [line for line in path.read_text().splitlines() if not (routing_only and line.startswith(SHOWN))]
+    lines = path.read_text().splitlines()
+    return [CONDITION.sub("", line) for line in lines if not line.startswith(SHOWN)] if routing_only else lines
 
 
 def describe_difference(before: Sequence[str], after: Sequence[str]) -> str:
