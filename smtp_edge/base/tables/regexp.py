@@ -1,5 +1,7 @@
 """`regexp:` and `pcre:` tables, whose rules are regular expressions (regexp_table(5), pcre_table(5)).
 
+A `PatternFilter` names the few rules that may match a key. The `regex` library then tries these in order.
+
 Strangers choose the keys, and some patterns need years for some keys. A look-up therefore runs on the event loop only
 for `QUICK_S`. It then starts again in a thread for `MEDIUM_S`, and at last in another thread, where it fails after
 `SLOW_S`. A long header or a large table thus does not wait for the whole time of a pattern that runs away. As in
@@ -16,12 +18,15 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import regex
 
+from router.patterns import RuleIndex
 from smtp_edge.base.tables.dialects import translate_pcre, translate_posix
-from smtp_edge.base.tables.rules import InvalidPattern, apply_rules, parse_rules, split_negation
+from smtp_edge.base.tables.pattern_filter import PatternFilter, widen
+from smtp_edge.base.tables.rules import InvalidPattern, find_conditions, parse_rules, split_negation
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.base.tables.text import TextTable
 from smtp_edge.config.tables import Skip, skip_nothing
@@ -45,6 +50,8 @@ _CAPTURE = re.compile(r"\$(?:\$|\{([^}]*)\}|\(([^)]*)\)|(\w*))", re.ASCII)
 class _Expression:
     compiled: Any
     negated: bool
+    verbose: bool
+    """True if a flag of the rule allows blanks and comments in the pattern."""
     longest: Any = None
     """For POSIX, a slower form that prefers the longest match to the first. This matters only for captures."""
 
@@ -55,6 +62,13 @@ class _Pattern:
     """One expression, or the two of the old form `/this/!/but not that/`."""
     value: str
 
+    def widen(self) -> list[str]:
+        """Return patterns for a `PatternFilter` that are all found in any key that this one matches."""
+        first = self.expressions[0]
+        if first.negated:
+            return []
+        return widen(first.compiled.pattern.decode("latin-1"), verbose=first.verbose)
+
 
 class RegexpRules:
     """The rules of a table whose type is `dialect`. Raises TableError."""
@@ -63,6 +77,17 @@ class RegexpRules:
 
     def __init__(self, text: str, dialect: str, skip: Skip = skip_nothing) -> None:
         self._rules = parse_rules(text, partial(_parse_pattern, dialect), skip)
+        self._conditions = find_conditions(self._rules)
+        parts = [rule.pattern.widen() for rule in self._rules]
+        numbers = {part: number for number, part in enumerate(sorted(set(chain.from_iterable(parts))))}
+        self._filter = PatternFilter(list(numbers))
+        needs = {
+            position: [frozenset({numbers[part]}) for each in (position, *conditions[-1:]) for part in parts[each]]
+            for position, conditions in self._conditions.items()
+        }
+        self._index = RuleIndex(needs)
+        """Selects the rules for which the filter has found all parts of the own pattern and of the nearest `if`."""
+        self._needs_count_max = max(map(len, needs.values()), default=0)
 
     def list_values(self) -> list[str]:
         """Return the values of all rules, with their captures not filled in."""
@@ -75,8 +100,24 @@ class RegexpRules:
     def get_each(self, keys: Sequence[str], limit_s: float) -> list[str | None]:
         """Return the value of each key. Raises TimeoutError after `limit_s` of processor time."""
         deadline = time.thread_time() + limit_s
-        encoded = (key.encode("utf-8", "surrogateescape") for key in keys)
-        return [apply_rules(self._rules, partial(_match, key, deadline)) for key in encoded]
+        return [self._look_up(key.encode("utf-8", "surrogateescape"), deadline) for key in keys]
+
+    def _look_up(self, key: bytes, deadline: float) -> str | None:
+        found: set[int] = set()
+        for numbers in self._filter.scan(key):
+            found.update(numbers)
+            if time.thread_time() > deadline:
+                raise TimeoutError
+        values: dict[int, str | None] = {}  # an `if` is tried once for all its rules
+        for candidate in self._index.select([found] * self._needs_count_max):
+            for position in (*self._conditions[candidate], candidate):
+                if position not in values:
+                    values[position] = _match(key, deadline, self._rules[position].pattern)
+                if values[position] is None:
+                    break
+            else:
+                return values[candidate]
+        return None
 
 
 class RegexpTable(TextTable[RegexpRules]):
@@ -172,7 +213,7 @@ def _parse_expression(dialect: str, text: str) -> tuple[_Expression, str]:
         compiled, longest = _compile(dialect, written, on, captures=captures)
     except ValueError as error:
         raise InvalidPattern(str(error)) from None
-    return _Expression(compiled, negated, longest), rest
+    return _Expression(compiled, negated, dialect == "pcre" and "x" in on, longest), rest
 
 
 def _compile(dialect: str, written: str, on: set[str], *, captures: bool) -> tuple[Any, Any]:

@@ -11,6 +11,8 @@ from smtp_edge.config.tables import Skip, split_postfix_lines
 
 P = TypeVar("P")
 
+NESTING_MAX = 1000
+"""Most `if` blocks within each other."""
 _KEYWORD = re.compile(r"(if|endif)(?![a-z0-9])\s*", re.IGNORECASE)
 
 
@@ -41,6 +43,8 @@ def parse_rules(text: str, parse: Callable[[str, bool], P], skip: Skip) -> list[
             if keyword is None:
                 rules.append(Rule(parse(line.text, False)))
             elif keyword[1].lower() == "if":
+                if len(open_blocks) == NESTING_MAX:
+                    raise ValueError(f"more than {NESTING_MAX} `if` are without their endif")
                 rules.append(Rule(parse(line.text[keyword.end() :], True), end=0))
                 open_blocks.append(rules[-1])
             elif open_blocks:
@@ -54,6 +58,20 @@ def parse_rules(text: str, parse: Callable[[str, bool], P], skip: Skip) -> list[
     for rule in open_blocks:
         rule.end = len(rules)
     return rules
+
+
+def find_conditions(rules: Sequence[Rule[P]]) -> dict[int, tuple[int, ...]]:
+    """Return, by the position of each rule with a value, the positions of the `if` around it, the outermost first."""
+    conditions = {}
+    around: tuple[int, ...] = ()
+    for position, rule in enumerate(rules):
+        while around and rules[around[-1]].end == position:
+            around = around[:-1]
+        if rule.end is None:
+            conditions[position] = around
+        else:
+            around = (*around, position)
+    return conditions
 
 
 def apply_rules(rules: Sequence[Rule[P]], match: Callable[[P], str | None]) -> str | None:
