@@ -1,4 +1,4 @@
-"""Recognises the known causes for which a law breaks. `docs/routing-rules.md` lists them.
+"""Recognises the known causes for which a law breaks. `README.md` in this folder lists them.
 
 Unlike an exception (`excuses.py`), such a cause is a weakness of the router, and `bench laws` counts it apart. It
 covers only mail that has arrived, only the seconds in which that mail has met the cause, and only the listed wait.

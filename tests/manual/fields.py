@@ -13,6 +13,9 @@ def read_field_docstrings(kind: type) -> dict[str, str]:
     docstrings = {}
     for statements in itertools.pairwise(definition.body):
         match statements:
-            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(docstring))):
+            case (
+                ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]),
+                ast.Expr(value=ast.Constant(value=str(docstring))),
+            ):
                 docstrings[name] = inspect.cleandoc(docstring)
     return docstrings

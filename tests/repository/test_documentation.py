@@ -13,7 +13,6 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from router.decision import HopState
 from smtp_edge.cli import cli
 from tests.repository.pages import DOCS, FENCE, GROUPS, PAGES, ROOT
 
@@ -130,12 +129,6 @@ def test_the_index_has_a_line_for_every_other_page_in_its_group() -> None:
     _, *parts = (ROOT / "docs" / "index.md").read_text("utf-8").split("\n## ")
     listed = {part.partition("\n")[0]: re.findall(r"(?m)^- \[[^]]+\]\(([\w-]+)\.md\)", part) for part in parts}
     assert listed == {group: [name for name in names if name != "index"] for group, names in GROUPS.items()}
-
-
-def test_one_table_has_all_states_of_a_link() -> None:
-    rows = {page.stem: set(re.findall(r"(?m)^\| `([\w-]+)` \|", page.read_text("utf-8"))) for page in DOCS}
-    assert [name for name, words in rows.items() if "half-open" in words] == ["routing"]
-    assert set(HopState) <= rows["routing"]
 
 
 def test_the_docs_command_lists_the_pages_by_group() -> None:

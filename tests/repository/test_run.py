@@ -136,7 +136,8 @@ def test_every_bench_has_one_kind_and_a_name_of_its_own() -> None:
 
 
 def test_the_manual_says_when_to_run_each_bench() -> None:
-    pages = "".join(Path(shell.ROOT, "docs", name).read_text() for name in ("contributing.md", "performance.md"))
+    files = ("docs/contributing.md", "docs/performance.md", "tests/bench/README.md")
+    pages = "".join(Path(shell.ROOT, file).read_text() for file in files)
     names = [name for kind in benches.BENCH_KINDS if kind != "fuzzers" for name in benches.list_benches(kind)]
     assert [name for name in names if not re.search(rf"(bench |`){name}\b", pages)] == []
 

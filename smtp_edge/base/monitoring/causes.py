@@ -752,7 +752,7 @@ class Cause(enum.StrEnum):
         title="mail waits because of the rules of its route",
         step=_SEE_QUEUE,
         text="""
-            Messages carry [rules](delivery-guarantees.md#a-routes-rules-stay-with-the-message) from another node that
+            Messages carry [rules](routing.md#rules-of-a-route) from another node that
             this node or its hosts do not meet. They wait or are held. Add their route here, or override the rules with
             `smtpmesh queue move` or `queue release`.
         """,

@@ -68,7 +68,7 @@ class DKIM(Sink):
         mail: `submitted` signs the mail of clients that may relay. `originated` signs mail that begins at this node:
             that of [lists](#lists) and other sinks, and bounces and other DSNs. Such mail is also signed if only its
             envelope sender is in the domain. `own` signs both. No value signs for a From address that a
-            [stranger](builtin-sinks.md#dkim) has written.
+            [stranger](glossary.md#other-words) has written.
         convert: Before signing, [convert](configuration.md) 8-bit text, UTF-8 header fields and lines above 998 bytes,
             so that the signature stays valid at hosts that refuse them (RFC 6376 section 5.3). With `false`, a
             conversion for such a host breaks the signature.

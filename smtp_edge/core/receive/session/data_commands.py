@@ -254,7 +254,7 @@ class DataReceiver:
 class TransactionRecord(Record, frozen=True):
     """The log record of a message that has its final reply."""
 
-    # Event transaction: A client's message has got its final reply.
+    # Event transaction: A client's message has got its final reply. `peer` is the node that has passed it on, if any.
     event = "transaction"
     listener: str
     client: str

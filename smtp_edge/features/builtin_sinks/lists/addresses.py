@@ -63,7 +63,7 @@ class MailingList:
     from_list: Literal["strangers", "always", "never"] = "strangers"
     """Whose posts are sent under the list's own From address, with the author in Reply-To.
 
-    With `never`, the posts of [strangers](builtin-sinks.md#dkim) keep their From address, and are not signed.
+    With `never`, the posts of [strangers](glossary.md#other-words) keep their From address, and are not signed.
     The exception is a post whose DKIM signature is broken by `subject_tag` or `reply_to_list`.
     """
     unsubscribe_url: str = ""

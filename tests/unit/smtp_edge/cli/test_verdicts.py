@@ -15,7 +15,7 @@ def test_every_verdict_but_chosen_has_an_explanation() -> None:
 def test_only_the_verdicts_in_the_table_are_explained() -> None:
     answer = pb.GetRoutesResponse()
     answer.routes.add(class_id="default").next_hops.add(hop="peer:b", verdict="no-gain", capacity_proven=True)
-    assert show_routes(answer).endswith("\n\nno-gain: mail would not leave the cluster sooner through this node")
+    assert show_routes(answer).endswith("\n\nno-gain: is a node through which mail would not leave the cluster sooner")
 
 
 def test_the_wide_table_has_the_room() -> None:

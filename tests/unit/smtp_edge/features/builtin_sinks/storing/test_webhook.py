@@ -27,7 +27,7 @@ from smtp_edge.sinks.engine.chain import SinkError
 from tests.closed_port import closed_port
 from tests.conftest import PEERS
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import RECEIVED, build_delivery
-from tests.unit.smtp_edge.features.builtin_sinks.page import SECTIONS
+from tests.unit.smtp_edge.features.builtin_sinks.page import PATH
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n.dot\r\n"
 SECRET = b"0123456789abcdef"
@@ -278,7 +278,8 @@ def test_a_setting_that_means_nothing_is_named(
 
 async def test_the_receiver_of_the_manual_verifies_a_bare_message_and_its_envelope(tmp_path):
     manual = {}
-    exec(re.search(r"```python\n(.*?)```", SECTIONS["webhook"], re.DOTALL)[1], manual)
+    section = PATH.with_name("automation.md").read_text("utf-8").partition("## Receiving mail by webhook")[2]
+    exec(re.search(r"```python\n(.*?)```", section, re.DOTALL)[1], manual)
     secret = "whsec_" + base64.b64encode(SECRET).decode()
     seen = []
 
