@@ -9,10 +9,13 @@ Everybody may use the null reverse-path, for bounces and receipts.
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from router.patterns import ADDRESSES, PatternMap
 from smtp_edge.auth.users import load_auth_table
+from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.base.tables.shared import share_table
 from smtp_edge.config.tables import split_fields, split_lines
 
 
@@ -34,7 +37,12 @@ class SenderMap:
     @classmethod
     def load(cls, path: Path) -> SenderMap:
         """Read a senders file. Raises AuthError with the number of the bad line."""
-        return load_auth_table(path, cls)
+        return cls.watch(path).value
+
+    @classmethod
+    def watch(cls, path: Path) -> Watched[SenderMap]:
+        """Read a senders file, now and whenever it changes. Raises AuthError."""
+        return Watched(partial(load_auth_table, share_table(path, cls, is_strict=True)), path)
 
     def permits(self, user: str, sender: str) -> bool:
         """Return True if the user may send mail with this reverse-path."""

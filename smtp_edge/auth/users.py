@@ -19,13 +19,15 @@ import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.password_hashes import Check, parse_hash
-from smtp_edge.config.tables import TableError, clean_table, load_table, split_lines
+from smtp_edge.base.tables.shared import SharedTable, share_table
+from smtp_edge.config.tables import TableError, clean_table, split_lines
 from smtp_edge.config.values.networks import parse_address
 from smtp_edge.envelope import Client
 
@@ -104,7 +106,7 @@ class UsersFile(Authenticator):
 
     def __init__(self, path: Path, now: Callable[[], float] = time.time) -> None:
         """Read the file. Raises AuthError for a line that is not `user:hash`."""
-        self._users = self.watch_files(lambda: _load_with_decoys(path), path)
+        self._users = self.watch_files(partial(_load_with_decoys, share_users(path)), path)
         self._users.find_warning = lambda users: _describe_faults(path, users.accounts)
         self._seed = os.urandom(16)
         self._now = now
@@ -114,7 +116,7 @@ class UsersFile(Authenticator):
 
     async def verify(self, user: str, password: str, client: Client) -> str | None:
         """Return the user's name if the password is right, else None. An unknown user takes just as long."""
-        account = self._users.value.accounts.get(user)
+        account = (await self._users.current()).accounts.get(user)
         hashed = account.hashed if account and account.admits(client, self._now()) else None
         proof = hmac.digest(self._seed, f"{hashed}\0{password}".encode(), "sha256")
         async with self._slots:  # also for the quick comparison, or guesses could be tested without a bound
@@ -137,8 +139,8 @@ class UsersFile(Authenticator):
         return decoys[int.from_bytes(digest[:8]) % len(decoys)]
 
 
-def _load_with_decoys(path: Path) -> _Users:
-    accounts = read_users(path)
+def _load_with_decoys(table: SharedTable[dict[str, Account]]) -> _Users:
+    accounts = load_auth_table(table)
     hashes = tuple(account.hashed for account in accounts.values())
     return _Users(accounts, decoys=hashes or (hash_password(""),))
 
@@ -153,7 +155,12 @@ def _describe_faults(path: Path, accounts: dict[str, Account]) -> str:
 
 def read_users(path: Path) -> dict[str, Account]:
     """Read a users file and return each user's account. Raises AuthError with the file, the line and the fix."""
-    return load_auth_table(path, _parse_users)
+    return load_auth_table(share_users(path))
+
+
+def share_users(path: Path) -> SharedTable[dict[str, Account]]:
+    """Return the table of the accounts in a users file, for `load_auth_table`."""
+    return share_table(path, _parse_users, is_strict=True)
 
 
 def set_user(text: str, user: str, hashed: str | None) -> str:
@@ -176,14 +183,15 @@ def set_user(text: str, user: str, hashed: str | None) -> str:
     return "\n".join(lines)
 
 
-def load_auth_table(path: Path, parse: Callable[[str], T]) -> T:
-    """Read a file of users or senders, and return what `parse` makes of its text. Raises AuthError."""
+def load_auth_table(table: SharedTable[T]) -> T:
+    """Return the present content of a file of users or senders. Raises AuthError."""
     try:
-        return load_table(path, parse)
+        content, _ = table.load()
     except TableError as error:
         raise AuthError(str(error)) from error
     except OSError as error:
-        raise AuthError(f"{path} cannot be read: {error.strerror}") from error
+        raise AuthError(f"{table.path} cannot be read: {error.strerror}") from error
+    return content
 
 
 def _parse_users(text: str) -> dict[str, Account]:

@@ -77,10 +77,20 @@ class Line:
 
 def load_table(path: Path, parse: Callable[[str], T], doubt: Skip = skip_nothing, *, is_exact: bool = False) -> T:
     """Read a file, and return what `parse` makes of its text. Raises OSError, or TableError with the file's name."""
+    return parse_table(path, read_table(path), parse, doubt, is_exact=is_exact)
+
+
+def read_table(path: Path) -> bytes:
+    """Return the bytes of a table's file. Raises OSError, or TableError if it is too large."""
     with path.open("rb") as file:
         raw = file.read(FILE_BYTES_MAX + 1)
     if len(raw) > FILE_BYTES_MAX:
         raise TableError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB")
+    return raw
+
+
+def parse_table(path: Path, raw: bytes, parse: Callable[[str], T], doubt: Skip, *, is_exact: bool) -> T:
+    """Return what `parse` makes of the text in a file's bytes. Raises TableError with the file's name."""
     try:
         return parse(clean_table(decode_text(raw, COMMENT_LINE), doubt, is_exact=is_exact))
     except TextFileError as error:

@@ -22,6 +22,7 @@ import structlog
 from gossip.pki.revocation_files import SUFFIX
 from smtp_edge.base.monitoring.error_text import tidy_error_text
 from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.base.tables.shared import keep_tables
 from smtp_edge.config.diff import compare, find_files, hold_back
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import Settings
@@ -166,7 +167,8 @@ class Reloader:
             if self._over:
                 return ReloadReport(mistakes=("the node is stopping",))
             try:
-                report = await self._reload(dry_run)
+                with keep_tables():  # a new file is checked first, and then used
+                    report = await self._reload(dry_run)
             except Exception:
                 # Event node.reload_failed: A reload has ended with an unexpected error.
                 log.exception("node.reload_failed", by=by)

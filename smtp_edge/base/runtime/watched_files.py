@@ -46,8 +46,6 @@ class Watched(Generic[T]):
         self._loaded = self._seen = self.find_version()
         self._failed_at = 0.0
         self._reading: asyncio.Task[None] | None = None
-        self.value = load()
-        """The result of the last successful `load`."""
         self.fault = ""
         """Why the present content of the files is not in use, or an empty string if it is."""
         self.retry_s = RETRY_S
@@ -58,6 +56,8 @@ class Watched(Generic[T]):
         """Returns the `warning` for a value."""
         self.notes: Sequence[str] = ()
         """Further warnings, about the text from which the value was built."""
+        self.value = load()
+        """The result of the last successful `load`."""
 
     def __str__(self) -> str:
         return " and ".join(map(str, self.paths))
@@ -72,14 +72,22 @@ class Watched(Generic[T]):
         return self.fault if any(str(path) in self.fault for path in self.paths) else f"{self}: {self.fault}"
 
     async def current(self) -> T:
-        """Return the value. If a file has changed, wait until it has been read again.
+        """Return the value. If a file has changed, wait until it has been read again."""
+        if self._reading is not None:  # it may have begun before the last change
+            await self.read()
+        if self.begin_reading():
+            await self.read()
+        return self.value
+
+    def begin_reading(self) -> bool:
+        """Begin to read the files if they have changed, and return True if they are being read.
 
         A file that has only just been emptied is not read yet, because an empty table would refuse mail for good.
         """
         version = self.find_version()
-        if self._reading is not None or (version != self._loaded and not any(map(_is_just_emptied, version))):
-            await self.read()
-        return self.value
+        if self._reading is None and version != self._loaded and not any(map(_is_just_emptied, version)):
+            self._reading = asyncio.create_task(self._read())
+        return self._reading is not None
 
     async def check(self, version: Version) -> None:
         """Read changed files once two checks in a row have seen the same `version`, so that a writer can finish."""

@@ -78,7 +78,11 @@ class CidrRules:
 
 def open_cidr(name: TableName) -> LookupTable:
     """Open a `cidr:` table. Raises ValueError or OSError."""
-    return TextTable(name, CidrRules, takes_partial_keys=False)
+    return TextTable(name, _parse_table, takes_partial_keys=False)
+
+
+def _parse_table(text: str, _type: str, skip: Skip) -> CidrRules:
+    return CidrRules(text, skip)
 
 
 def _parse_pattern(text: str, is_condition: bool) -> _Pattern:

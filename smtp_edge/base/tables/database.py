@@ -146,7 +146,9 @@ class DatabaseTable(LookupTable):
     """A table that a `.cf` file describes. Raises ValueError or OSError."""
 
     def __init__(self, name: TableName, build: Callable[[CfFile], Database]) -> None:
-        self._file = watch_table(self, name.source, lambda text: _OpenDatabase(name, build, text), is_exact=True)
+        self._file = watch_table(
+            self, name.source, str, build=lambda text: _OpenDatabase(name, build, text), is_exact=True
+        )
         self._file.find_warning = lambda database: database.warning
         self._file.on_change = self._close_previous
         self._servers = self._file.value.servers

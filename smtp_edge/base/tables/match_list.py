@@ -11,22 +11,27 @@ The first item that matches decides.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Literal
+from operator import itemgetter
+from typing import Any, Literal
 
 from router.addresses import canonical_domain, split_address, unicode_domain, unquote
-from router.patterns import ADDRESSES, DOMAINS, NULL_SENDER, PatternSet
+from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, NULL_SENDER, PatternSet
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.tables.address_keys import list_address_keys
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.base.tables.lookup import Tables
 from smtp_edge.config.tables import Line, TableError
 from smtp_edge.config.values.networks import Networks, parse_address
-from smtp_edge.config.values.table_names import classify_item, split_names
+from smtp_edge.config.values.table_names import ListItem, classify_item, split_names
 from smtp_edge.config.values.types import parse_domain, parse_network
 
 ListKind = Literal["networks", "domains", "addresses"]
+_Item = tuple[ListItem, Any]
+"""The kind of an item, and its parsed network or pattern, or the name of its file or table."""
+_Part = tuple[bool, Networks | PatternSet | str]
+"""False for an exception, and an index of adjacent items, or the name of a file or a table that is not open yet."""
 
 FILES_NESTED_MAX = 5
 """Most levels of files that name other files. This also ends a file that names itself."""
@@ -48,17 +53,8 @@ class MatchList(FileOwner):
         self._subdomains = subdomains
         self._depth = depth
         self._parts: list[tuple[bool, Networks | PatternSet | Tables | Watched[MatchList]]] = []
-        """The items, each after False if it is an exception. Adjacent networks or patterns are indexed together."""
-        for (wanted, form), group in groupby(map(str, items), classify_item):
-            texts = [item.lstrip("!") for item in group]
-            if form == "file":
-                self._parts += [(wanted, self._watch_file(text)) for text in texts]
-            elif form == "table":
-                self._parts += [(wanted, Tables(text)) for text in texts]
-            else:
-                self._parts.append((wanted, self._index_literals(texts)))
-        tables = (part for _, part in self._parts if isinstance(part, Tables))
-        self.watched_files = list_watched(self, *tables)
+        """The items, each after False if it is an exception."""
+        self._open(_index([_parse_item(str(item), kind) for item in items], kind, subdomains))
 
     def __bool__(self) -> bool:
         return bool(self._parts)
@@ -104,50 +100,79 @@ class MatchList(FileOwner):
                 return wanted
         return None
 
-    def _index_literals(self, texts: list[str]) -> Networks | PatternSet:
-        """Parse adjacent networks, domains or address patterns into one index. Raises ValueError."""
-        if self._kind == "networks":
-            return Networks([parse_network(text) for text in texts])
-        if self._kind == "addresses":
-            return PatternSet.parse(ADDRESSES, texts)
-        domains = [DOMAINS.parse(parse_domain(text)) for text in texts]
-        below = [f"*.{domain}" for domain in domains if self._subdomains and "*" not in domain]
-        return PatternSet(DOMAINS, domains + below)
+    def _open(self, parts: Iterable[_Part]) -> None:
+        """Add parts to the list, and open the files and tables among them. Raises ValueError or OSError."""
+        for wanted, part in parts:
+            if not isinstance(part, str):
+                self._parts.append((wanted, part))
+            elif classify_item(part).form == "file":
+                self._parts.append((wanted, self._watch_file(part)))
+            else:
+                self._parts.append((wanted, Tables(part)))
+        tables = (part for _, part in self._parts if isinstance(part, Tables))
+        self.watched_files = list_watched(self, *tables)
 
     def _watch_file(self, path: str) -> Watched[MatchList]:
         """Open a file of further items, whose warning is that of the tables that it names."""
-        watched = watch_table(self, path, self._parse_file)
+        watched = watch_table(self, path, _parse_file, self._kind, self._subdomains, build=self._build_inner)
         watched.find_warning = lambda inner: "; ".join(inner.list_file_warnings())
         return watched
 
-    def _parse_file(self, text: str) -> MatchList:
-        """Parse the text of a file of further items. Raises TableError."""
+    def _build_inner(self, parts: Iterable[_Part]) -> MatchList:
+        """Return the list of the parts in a file. Raises TableError or OSError."""
         if self._depth >= FILES_NESTED_MAX:
             raise TableError(f"files name each other more than {FILES_NESTED_MAX} levels deep")
-        items = []
-        for number, line in enumerate(text.split("\n"), 1):
-            try:
-                for item in split_names(COMMENT.sub("", line)):
-                    self._check_item(item)
-                    items.append(item)
-            except ValueError as error:
-                raise Line(number, line).refuse(str(error)) from None
+        inner = MatchList((), self._kind, subdomains=self._subdomains, depth=self._depth + 1)
         try:
-            return MatchList(items, self._kind, subdomains=self._subdomains, depth=self._depth + 1)
+            inner._open(parts)
         except ValueError as error:
             raise TableError(str(error)) from None
+        return inner
 
-    def _check_item(self, item: str) -> None:
-        """Raise ValueError for a bad network or pattern in a file, while the number of its line is known."""
-        _, form = classify_item(item)
+
+def _parse_file(text: str, kind: ListKind, subdomains: bool) -> list[_Part]:
+    """Parse the text of a file of further items. Raises TableError."""
+    return _index(_parse_lines(text, kind), kind, subdomains)
+
+
+def _parse_lines(text: str, kind: ListKind) -> Iterator[_Item]:
+    for number, line in enumerate(text.split("\n"), 1):
+        try:
+            for written in split_names(COMMENT.sub("", line) if "#" in line else line):
+                item = _parse_item(written, kind)
+                if kind == "domains" and item[1] == EVERYTHING:  # it matches nothing in Postfix
+                    raise ValueError("* is not a domain")
+                yield item
+        except ValueError as error:
+            raise Line(number, line).refuse(str(error)) from None
+
+
+def _parse_item(written: str, kind: ListKind) -> _Item:
+    """Parse a network or a pattern. The name of a file or a table stays as it is. Raises ValueError."""
+    item = classify_item(written)
+    text = written.lstrip("!")
+    if item.form != "literal":
+        return item, text
+    if kind == "networks":
+        return item, parse_network(text)
+    return item, ADDRESSES.parse(text) if kind == "addresses" else DOMAINS.parse(parse_domain(text))
+
+
+def _index(items: Iterable[_Item], kind: ListKind, subdomains: bool) -> list[_Part]:
+    """Return the parts of a list, in which adjacent networks or patterns are indexed together."""
+    parts: list[_Part] = []
+    for (wanted, form), group in groupby(items, itemgetter(0)):
+        values = [value for _, value in group]
         if form != "literal":
-            return
-        if self._kind == "networks":
-            parse_network(item.lstrip("!"))
-        elif self._kind == "addresses":
-            ADDRESSES.parse(item.lstrip("!"))
-        elif DOMAINS.parse(parse_domain(item.lstrip("!"))) == "*":  # it matches nothing in Postfix
-            raise ValueError("* is not a domain")
+            parts += [(wanted, name) for name in values]
+        elif kind == "networks":
+            parts.append((wanted, Networks(values)))
+        elif kind == "addresses":
+            parts.append((wanted, PatternSet(ADDRESSES, values)))
+        else:
+            below = [f"*.{domain}" for domain in values if subdomains and "*" not in domain]
+            parts.append((wanted, PatternSet(DOMAINS, values + below)))
+    return parts
 
 
 def list_domain_keys(name: str, *, parent_matches: bool) -> list[str]:

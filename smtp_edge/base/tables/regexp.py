@@ -124,7 +124,7 @@ class RegexpTable(TextTable[RegexpRules]):
     """A `regexp:` or `pcre:` table. Raises ValueError or OSError."""
 
     def __init__(self, name: TableName) -> None:
-        super().__init__(name, lambda text, skip: RegexpRules(text, name.type, skip), takes_partial_keys=False)
+        super().__init__(name, RegexpRules, takes_partial_keys=False)
         self._medium = ThreadPoolExecutor(1, "table")
         self._slow = ThreadPoolExecutor(1, "slow-table")
 

@@ -15,12 +15,15 @@ from typing import Generic, Protocol, TypeVar
 from router.addresses import fold_text
 from smtp_edge.base.runtime.outside_server import OutsideServer
 from smtp_edge.base.runtime.watched_files import Watched
-from smtp_edge.base.tables.file import LINES_NAMED_MAX, watch_table
+from smtp_edge.base.tables.file import watch_table
 from smtp_edge.base.tables.servers import Servers
+from smtp_edge.base.tables.shared import LINES_NAMED_MAX
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
 from smtp_edge.config.tables import Skip, TableError, skip_nothing, split_postfix_lines
-from smtp_edge.config.values.table_names import TableName, split_names, strip_braces
+from smtp_edge.config.values.table_names import TEXT_TYPES, TableName, split_names, strip_braces
 
+SKIPPED_MAX = 100_000
+"""Most lines of a file that are skipped with a warning."""
 _ENTRY = re.compile(r'((?:[^\s"\\]|\\.|"(?:[^"\\]|\\.)*")+)\s+(.+)', re.ASCII)
 """Matches a key, which may have blanks within quotes, and its value."""
 _ALIAS = re.compile(r'(?:"([^"]*)"|([^\s:"]+))\s*:\s*(.+)')
@@ -48,42 +51,51 @@ C = TypeVar("C", bound=Content)
 def parse_skipping(parse: Callable[[str, Skip], C], text: str) -> tuple[C, list[TableError]]:
     """Parse the text of a file, and return its content with an error for each skipped line. Raises TableError.
 
-    A file in which every line is skipped is refused. It probably has another format, and an empty table would refuse
-    or permit everything.
+    A file in which every line is skipped is refused, and so is one with more than `SKIPPED_MAX` such lines. It probably
+    has another format, and an empty table would refuse or permit everything.
     """
     skipped: list[TableError] = []
-    content = parse(text, skipped.append)
+
+    def skip(error: TableError) -> None:
+        if len(skipped) == SKIPPED_MAX:
+            raise TableError(f"more than {SKIPPED_MAX} lines are wrong; the first is {skipped[0]}")
+        skipped.append(error)
+
+    content = parse(text, skip)
     if skipped and not content.list_values():
         raise skipped[0]
     return content, skipped
 
 
-def _describe_skipped(path: str, skipped: list[TableError]) -> str:
+def _parse_file(text: str, parse: Callable[[str, str, Skip], C], form: str) -> tuple[C, str]:
+    """Return the content of a file, and a description of the lines that are skipped, if any. Raises TableError."""
+    content, skipped = parse_skipping(lambda text, skip: parse(text, form, skip), text)
     count = "1 line is" if len(skipped) == 1 else f"{len(skipped)} lines are"
-    return f"{path}: {count} skipped: {'; '.join(map(str, skipped[:LINES_NAMED_MAX]))}" if skipped else ""
+    return content, f"{count} skipped: {'; '.join(map(str, skipped[:LINES_NAMED_MAX]))}" if skipped else ""
 
 
 class TextTable(LookupTable, Generic[C]):
-    """A table that `parse` builds from a file, or from the `{ {line}, {line} }` in its name."""
+    """A table that `parse` builds from a file, or from the `{ {line}, {line} }` in its name, and from its type."""
 
-    def __init__(self, name: TableName, parse: Callable[[str, Skip], C], *, takes_partial_keys: bool) -> None:
+    def __init__(self, name: TableName, parse: Callable[[str, str, Skip], C], *, takes_partial_keys: bool) -> None:
         self.takes_partial_keys = takes_partial_keys
         self._source: C | Watched[C]
-        skipped: list[TableError] = []
-
-        def parse_file(text: str) -> C:
-            content, skipped[:] = parse_skipping(parse, text)
-            return content
-
+        self._skipped = ""
+        form = "hash" if name.type in TEXT_TYPES else name.type
         if name.source.startswith("{"):
             try:
-                self._source = parse("\n".join(map(strip_braces, split_names(strip_braces(name.source)))), skip_nothing)
+                text = "\n".join(map(strip_braces, split_names(strip_braces(name.source))))
+                self._source = parse(text, form, skip_nothing)
             except TableError as error:
                 raise TableError(f"{name}: {error}") from None
         else:
             is_exact = name.type in ("regexp", "pcre")
-            self._source = watch_table(self, name.source, parse_file, is_exact=is_exact)
-            self._source.find_warning = lambda _: _describe_skipped(name.source, skipped)
+            self._source = watch_table(self, name.source, _parse_file, parse, form, build=self._take, is_exact=is_exact)
+            self._source.find_warning = lambda _: self._skipped and f"{name.source}: {self._skipped}"
+
+    def _take(self, parsed: tuple[C, str]) -> C:
+        content, self._skipped = parsed
+        return content
 
     async def current(self) -> C:
         """Return the table's content, after reading the file again if it has changed."""
@@ -134,7 +146,7 @@ def open_keys(name: TableName) -> LookupTable:
     if (name.type == "inline") != name.source.startswith("{"):
         raise TableError(f"{name}: write inline:{{key=value, ...}} or hash:/path")
     try:
-        return TextTable(name, lambda text, skip: Keys(text, name.type, skip), takes_partial_keys=True)
+        return TextTable(name, Keys, takes_partial_keys=True)
     except FileNotFoundError:
         raise TableError(f"{name}: there is no such file; the text is needed, not the index made by postmap") from None
 

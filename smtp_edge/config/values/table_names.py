@@ -75,6 +75,8 @@ def is_plain_item(item: object) -> bool:
 
 def split_names(text: str) -> list[str]:
     """Split a list at commas and blanks, except within braces. Raises ValueError if the braces do not pair up."""
+    if "{" not in text and "}" not in text:
+        return text.replace(",", " ").split()
     items = [""]
     depth = 0
     for piece in re.findall(r"[{}]|[\s,]+|[^{}\s,]+", text):

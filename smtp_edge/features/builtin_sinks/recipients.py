@@ -21,7 +21,8 @@ import structlog
 from router.addresses import canonical_address, split_address
 from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
 from smtp_edge.base.replies.parsing import build_reply
-from smtp_edge.base.tables.file import list_watched, watch_table
+from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.base.tables.file import accept_early, list_watched, watch_table
 from smtp_edge.config.tables import Line, split_fields, split_lines
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.envelope import Client, Envelope, Recipient
@@ -143,7 +144,7 @@ class Recipients(Sink):
         is_plus_usable = tables or (path and len(plus) == 1)
         if plus and not is_plus_usable:
             raise ValueError('plus must be one character, such as "+", and needs path')
-        self._file = watch_table(self, path, lambda text: RecipientList(text, plus)) if path else None
+        self._file: Watched[RecipientList] | None = watch_table(self, path, RecipientList, plus) if path else None
         self._tables = Tables(tables)
         self._domains = MatchList(domains, "domains")
         self._plus = plus
@@ -164,16 +165,17 @@ class Recipients(Sink):
 
     async def rcpt(self, client: Client, envelope: Envelope, recipient: Recipient) -> Reject | None:
         """Refuse an unknown recipient. Raises LookupFailed."""
-        if self._tables:
-            if self._checks_senders:
-                return None if await self._is_in_tables(Recipient(envelope.sender)) else UNKNOWN_SENDER
-            return None if await self._is_in_tables(recipient) else UNKNOWN
-        if self._file is not None:
-            return None if (await self._file.current()).contains(recipient.address) else UNKNOWN
-        return UNKNOWN if await self._ask_with_cache(recipient.address) is False else None
+        if self._store is not None:
+            return UNKNOWN if await self._ask_with_cache(recipient.address) is False else None
+        checked = Recipient(envelope.sender) if self._checks_senders else recipient
+        if await accept_early(self, lambda: self._is_listed(checked), accepting=True):
+            return None
+        return UNKNOWN_SENDER if self._checks_senders else UNKNOWN
 
-    async def _is_in_tables(self, checked: Recipient) -> bool:
-        """Return True if the tables list an address, or need not list those of its domain. Raises LookupFailed."""
+    async def _is_listed(self, checked: Recipient) -> bool:
+        """Return True if the file or the tables list an address, or need not list its domain. Raises LookupFailed."""
+        if self._file is not None:
+            return (await self._file.current()).contains(checked.address)
         if not checked.domain or (self._domains and not await self._domains.matches(checked.domain)):
             return True
         return await find_address(self._tables, checked.address, plus=self._plus, local=self._local) is not None

@@ -22,6 +22,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from router.patterns import ADDRESSES, DOMAINS, PatternMap
+from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.smtp.address import SyntaxFault, build_orcpt, parse_mailbox
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.tables.addresses import AddressMap
@@ -145,7 +146,9 @@ class Rewrite(Sink):
             raise ValueError("tables, path or masquerade is required")
         if not addresses or not set(addresses) <= set(ADDRESS_CLASSES):
             raise ValueError(f"addresses must be a list with some of {', '.join(ADDRESS_CLASSES)}")
-        self._file = watch_table(self, path, lambda text: RewriteTable(text, masquerade)) if path else None
+        self._file: Watched[RewriteTable] | None = (
+            watch_table(self, path, RewriteTable, tuple(masquerade)) if path else None
+        )
         self._masquerade = RewriteTable("", masquerade)
         self._map = AddressMap(tables, domains, plus, origin, keep_extension=recursive) if tables else None
         self._classes = frozenset(addresses)

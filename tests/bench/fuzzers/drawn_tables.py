@@ -43,7 +43,10 @@ def ask_postmap(folder: Path, text: str, dialect: str, keys: list[str]) -> dict[
     asked = [key for key in keys if key and not {"\n", "\r", "\t"} & set(key)]
     command = ["postmap", "-c", str(folder), "-q", "-", f"{dialect}:{folder}/table"]
     lines = "".join(f"{key}\n" for key in asked).encode("utf-8", "surrogateescape")
-    done = subprocess.run(command, input=lines, capture_output=True, timeout=60, check=False)
+    try:
+        done = subprocess.run(command, input=lines, capture_output=True, timeout=3, check=False)
+    except subprocess.TimeoutExpired:  # the C library runs away for some back references
+        return {}
     if done.stderr or done.returncode not in (0, 1):
         return {}
     found = dict(line.split("\t", 1) for line in done.stdout.decode("utf-8", "surrogateescape").split("\n")[:-1])

@@ -104,7 +104,7 @@ class PreparedListener:
     """The options without what comes from `tls` and `senders`."""
     guard: Guard
     tls: Watched[ListenerTls]
-    senders: Watched[SenderMap | None]
+    senders: Watched[SenderMap] | Watched[None]
     authenticator: Authenticator | None
 
 
@@ -125,7 +125,7 @@ class Listener(ListenerSocket):
         guard = self._choose_guard(limits)
         try:
             authenticator = load_for(settings, shared.authenticators)
-            senders = Watched(lambda: SenderMap.load(settings.senders) if settings.senders else None, settings.senders)
+            senders = SenderMap.watch(settings.senders) if settings.senders else Watched(lambda: None)
         except AuthError as error:
             raise ListenerError(str(error)) from error
         try:

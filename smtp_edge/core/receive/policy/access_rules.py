@@ -94,13 +94,15 @@ class AccessRules(FileOwner):
         self.lists = {number: lists for number, section in own.items() if (lists := open_lists(section))}
         """The conditions that have tables, by the number of their rule and then by their name."""
         self.watched_files = list_watched(*(items for lists in self.lists.values() for items in lists.values()))
+        self._permitting = {rule.number for rule in self.rules if rule.refusal is None}
         self._session_lists: dict[int, dict[str, SessionList]] = {}
 
     def begin_session(self) -> AccessRules:
         """Return a copy of rules with tables that remembers the look-ups of one session."""
         own = copy.copy(self)
         own._session_lists = {
-            number: {key: SessionList(items) for key, items in lists.items()} for number, lists in self.lists.items()
+            number: {key: SessionList(items, accepting=number in self._permitting) for key, items in lists.items()}
+            for number, lists in self.lists.items()
         }
         return own
 

@@ -7,8 +7,10 @@ the command again. A handler must therefore ask before it changes anything.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from smtp_edge.base.runtime.outside_server import blame_refusal
+from smtp_edge.base.tables.file import accept_early
 from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.reply import Reply
@@ -25,10 +27,14 @@ class LookupNeeded(Exception):
 
 
 class SessionList:
-    """One SMTP session's view of a list of networks, domains or addresses, which remembers the last answer."""
+    """One SMTP session's view of a list of networks, domains or addresses, which remembers the last answer.
 
-    def __init__(self, items: MatchList) -> None:
+    `accepting` is the answer that the previous content of a large file may give while the file is being read.
+    """
+
+    def __init__(self, items: MatchList, accepting: bool | None = None) -> None:
         self._items = items
+        self._accepting = accepting
         self._answers: dict[str, bool] = {}
 
     def matches(self, key: str) -> bool:
@@ -45,7 +51,9 @@ class SessionList:
 
     async def _look_up(self, key: str) -> bool:
         try:
-            self._answers = {key: await self._items.matches(key)}
+            ask = partial(self._items.matches, key)
+            answer = ask() if self._accepting is None else accept_early(self._items, ask, self._accepting)
+            self._answers = {key: await answer}
         except LookupFailed as error:  # the failure has been logged
             blame_refusal(error)
             return False

@@ -173,14 +173,14 @@ class Aliases(Sink):
         if plus and path and not _is_delimiter(plus):
             raise ValueError(f'plus must be one character, such as "+", not {plus!r}')
         self._path = path
-        self._domains = tuple(domains)
-        self._plus = plus
-        self._file = watch_table(self, path, self._parse, "aliases") if path else None
+        self._file = None
+        if path:
+            self._file = watch_table(self, path, AliasTable, tuple(domains), plus, build=self._review, kind="aliases")
         self._map = AddressMap(tables, domains if tables else (), plus, origin, keep_extension=keep_extension)
         self.watched_files = list_watched(self, self._map)
 
-    def _parse(self, text: str) -> AliasTable:
-        table = AliasTable(text, self._domains, self._plus)
+    def _review(self, table: AliasTable) -> AliasTable:
+        """Log the repeated names of a table that has been read, and return the table."""
         for entry in table.repeated:
             # Event aliases.repeated_name: A name has several entries in the alias file. The first one applies.
             log.warning("aliases.repeated_name", path=self._path, line=entry.line, name=entry.name)
