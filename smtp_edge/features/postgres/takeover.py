@@ -29,6 +29,7 @@ from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.custody import read_custody
 from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS, accept_key, add_note, release_older_keys
+from smtp_edge.core.queue.sql.large_rows import IS_LARGE_ROW
 from smtp_edge.core.queue.sql.maintain import forget
 from smtp_edge.core.queue.sql.rows import (
     CLAIMED,
@@ -118,6 +119,8 @@ class TakeOver(Change[TakenOver]):
         upgrade_messages(connection, list(sizes))
         totals.entries += len(sizes)
         totals.bytes_stored += sum(sizes.values())
+        large = f"SELECT size_bytes FROM entry WHERE queue_id = ANY(%s) AND {IS_LARGE_ROW}"
+        totals.large_bytes += sum(size_bytes for (size_bytes,) in cursor.execute(large, (list(sizes),)))
         for key, relay in _find_transferred(cursor, doubts, relays).items():
             _end(connection, totals, key, relay, self.at)
         return TakenOver(len(sizes), last, refusal)

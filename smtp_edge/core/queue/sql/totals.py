@@ -8,6 +8,7 @@ with SQL.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from types import MappingProxyType
 from router.value import value
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import ClassBacklog, DeliveryState, QueueSummary
+from smtp_edge.core.queue.sql.large_rows import count_large_bytes
 from smtp_edge.core.queue.sql.rows import CORRUPT, FINAL_STATES, from_us
 from smtp_edge.envelope import MailData
 
@@ -55,6 +57,8 @@ class TotalsChanges:
     finished: int = 0
     """Change of the number of finished entries."""
     bytes_stored: int = 0
+    large_bytes: int = 0
+    """Change of the size of the mail data in large rows (`large_rows.py`)."""
     spooled: list[str] = field(default_factory=list)
     """Spool files that new entries name."""
     unlinked: list[str] = field(default_factory=list)
@@ -75,6 +79,7 @@ class TotalsChanges:
         """Record a new entry with its mail data."""
         self.entries += 1
         self.bytes_stored += data.size_bytes
+        self.large_bytes += count_large_bytes(data.size_bytes, is_spooled=data.path is not None)
         if data.path is not None:
             self.spooled.append(data.path.name)
 
@@ -83,6 +88,7 @@ class TotalsChanges:
         self.entries -= 1
         self.finished += 1
         self.bytes_stored -= size_bytes
+        self.large_bytes -= count_large_bytes(size_bytes, is_spooled=spool is not None)
         if spool is not None:
             self.unlinked.append(spool)
 
@@ -131,6 +137,7 @@ class Totals:
         self._early: list[TotalsChanges] | None = []
         """The changes that were committed while the rows were being counted; None once that count is done."""
         self._bytes_stored = 0
+        self._large_bytes = 0
         self._states: Counter[str] = Counter()
         self._event_states: Counter[str] = Counter()
         self._backlog: Counter[str] = Counter()
@@ -150,6 +157,7 @@ class Totals:
         self.event_entries = 0
         self.finished = 0
         self._bytes_stored = 0
+        self._large_bytes = 0
         for counts in (self._states, self._event_states, self._backlog, self._deferred, self._ages, self._moving):
             counts.clear()
         self._joined.clear()
@@ -177,6 +185,7 @@ class Totals:
             self.entries += change.entries
             self.finished += change.finished
             self._bytes_stored += change.bytes_stored
+            self._large_bytes += change.large_bytes
             for received_us, count in change.joined:
                 self._joined[received_us] += count
                 self.event_entries += count
@@ -203,6 +212,11 @@ class Totals:
         It is 1 until the rows are counted, so that the dispatcher looks for mail.
         """
         return self._states[DeliveryState.QUEUED.value] if self._early is None else 1
+
+    @property
+    def large_bytes(self) -> float:
+        """The size of the mail data in large rows. It is infinite until the rows are counted, so that none is added."""
+        return self._large_bytes if self._early is None else math.inf
 
     def backlogs(self) -> dict[str, int]:
         """Return the number of undelivered deliveries in each class, without held ones."""

@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from msgspec import structs
 
 from router.policy import RoutePolicy, TlsLevel
 from router.priority import Priority
@@ -42,6 +43,7 @@ from smtp_edge.envelope import MailData, Original, Recipient
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
     FULL_WAIT,
+    HEADER,
     IDS,
     build_deferral,
     build_end,
@@ -602,6 +604,29 @@ class StoreContract:
         assert await store.history(done.entry.queue_id) is None
         assert await store.history(waits.entry.queue_id) is not None
         assert (await store.summary()).relayed == 0
+
+    async def test_large_rows_share_a_budget_that_outlasts_a_restart(self, make_store: MakeStore) -> None:
+        async def start() -> DatabaseStore:
+            store = await make_store()
+            store.configure(structs.replace(store._settings, active_max=30))  # a budget of 480 KiB
+            await store.summary()
+            return store
+
+        async def put(kib: int) -> Claim:
+            content = HEADER.ljust(kib * 1024, b"x")
+            return (await store.put(build_new(data=MailData(len(content), content, header=HEADER)))).claims[0]
+
+        store = await start()
+        first = await asyncio.gather(put(200), put(200), put(200))
+        assert [claim.entry.data.path is None for claim in first] == [True, True, False]
+        assert (await put(100)).entry.data.path is None, "small mail needs no budget"
+        await store.settle([build_end(first[0])])
+        assert (await put(256)).entry.data.path is None
+        await store.close()
+        store = await start()
+        assert (await put(101)).entry.data.path is not None
+        assert len(await store.claim(9, AT)) == 4, "no message waits for the budget"
+        await store.close()
 
     async def test_summary_counts_by_class(self, store: DatabaseStore) -> None:
         old = AT - timedelta(minutes=5)

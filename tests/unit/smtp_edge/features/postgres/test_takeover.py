@@ -25,6 +25,7 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.core.queue.wait import NO_WAIT
+from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new
@@ -201,9 +202,10 @@ async def test_mail_that_the_heir_once_exported_is_taken_over(server: PostgreSQL
     await export_mail(heir, tmp_path / "mail", AT)
     assert await import_mail(dead, tmp_path / "mail", AT) == (1, 0)
     assert await import_mail(heir, tmp_path / "mail", AT) == (0, 1), "the database has it already"
-    await dead.put(build_new(), claim=False)
+    await dead.put(build_new(data=MailData(200_000, bytes(200_000))), claim=False)
     await dead.close()
     await until(lambda: heir.entries_count == 2)
+    assert heir._totals.large_bytes == 200_000
     assert await heir.summary() == count_rows(server, heir, "mx2").summary()
     assert len(await heir.claim(10, AT)) == 2
 
