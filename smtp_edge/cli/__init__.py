@@ -5,7 +5,9 @@ Exit codes: 0 done, 1 not done, 2 wrong usage, 3 node unreachable, 75 try again 
 
 from __future__ import annotations
 
+import atexit
 import errno
+import gc
 import os
 import signal
 import sys
@@ -19,6 +21,8 @@ import click
 from smtp_edge import __version__
 from smtp_edge.base.monitoring.error_text import ExplainedError
 
+GC_THRESHOLD = 100_000
+"""So many objects are created between two garbage collections of a command. With fewer, its imports are scanned."""
 COMMANDS = {
     "Learn and try": {
         "demo": "operate.run.demo",
@@ -182,6 +186,8 @@ def main() -> None:
     if sys.argv[1:2] != ["run"]:  # a running node needs gRPC's log lines about refused handshakes
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
         os.environ.setdefault("GRPC_DNS_RESOLVER", "native")  # gRPC then finds a peer by name as the SMTP client does
+        gc.set_threshold(GC_THRESHOLD)
+        atexit.register(gc.freeze)  # collecting all modules at the exit would take a quarter of a short command's time
     try:
         cli(prog_name="smtpmesh")
     except OSError as error:
