@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from types import new_class
-from typing import TypeVar, dataclass_transform
+from typing import TYPE_CHECKING, TypeVar, dataclass_transform
 
 import msgspec
 
+__all__ = ["replace", "value"]
+
 T = TypeVar("T")
+
+if TYPE_CHECKING:  # mypy checks the names of the fields only for this function
+    from dataclasses import replace
+else:
+
+    def replace(item, /, **changes):
+        """Do what `dataclasses.replace` does, and for a `value` ten times as fast."""
+        copy = msgspec.structs.replace if isinstance(item, msgspec.Struct) else dataclasses.replace
+        return copy(item, **changes)
 
 
 @dataclass_transform(frozen_default=True)

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 
 from router.policy import ANY_WAY, RoutePolicy
+from router.value import replace
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
@@ -123,6 +124,13 @@ def plan_release(order: QueueOrder, claim: Claim, hooks: Hooks) -> Wait | None:
     permitted = [hold for hold in holds if hold == BY_OPERATOR or not stops]
     own = order.hold or next(reversed(permitted), None)
     return wait.release(own).hold(stops) if own is not None and own in wait.holds else None
+
+
+def change_holds(action: OrderAction, wait: Wait) -> Wait | None:
+    """Return the record after an operator's hold or release while no sender is stopped, or None to ask `decide`."""
+    if action is OrderAction.HOLD:
+        return None if BY_OPERATOR in wait.holds else wait.hold([BY_OPERATOR])
+    return wait.release(wait.holds[0]) if len(wait.holds) == 1 else None
 
 
 def decide(

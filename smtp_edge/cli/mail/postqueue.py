@@ -11,7 +11,8 @@ import os
 import time
 from collections.abc import Iterable, Iterator
 from datetime import datetime
-from itertools import chain, groupby
+from functools import lru_cache
+from itertools import chain, groupby, islice
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,6 +34,8 @@ QUEUE_NAMES = {"claimed": "active", "queued": "active", "deferred": "deferred", 
 """Postfix's queue for each state. A message whose deliveries differ is in the first queue that applies."""
 PAGE_DELIVERIES = 1000
 """How many deliveries are requested from a worker at a time."""
+LINES_AT_ONCE = 500
+"""How many lines are printed together. Each call costs more than formatting a message."""
 Listed = dict[str, Any]
 """One message, with the members that `postqueue -j` prints."""
 
@@ -61,8 +64,9 @@ def postqueue(mode: str | None, config: Path) -> None:
             entries = find_endpoints(config, None)
             clients = [stack.enter_context(AdminClient(entry.address, entry.files)) for entry in entries]
             messages = chain(dropped, *map(_list_queued, clients))
-            for line in format_queue(messages) if mode == "text" else map(json.dumps, messages):
-                click.echo(line)
+            lines = format_queue(messages) if mode == "text" else map(json.dumps, messages)
+            while some := list(islice(lines, LINES_AT_ONCE)):
+                click.echo("\n".join(some))
     except PermissionError:
         fail("only root and the node's user may list the queue; run this command with sudo", os.EX_NOPERM)
     except (CallError, UnreachableError) as error:
@@ -96,12 +100,17 @@ def _list_queued(client: NodeClient) -> Iterator[Listed]:
         states = {delivery.state for delivery in deliveries}
         queue_name = next(name for state, name in QUEUE_NAMES.items() if state in states)
         reasons = {
-            address: reword_routing(delivery.cause or delivery.last_reply or delivery.reason)
+            address: _reword(delivery.cause or delivery.last_reply or delivery.reason)
             for delivery in deliveries
             for address in delivery.recipients
         }
         arrival_s = datetime.fromisoformat(first.received_at).timestamp()
         yield _describe(queue_name, queue_id, arrival_s, first.size_bytes, first.sender, reasons)
+
+
+@lru_cache(maxsize=256)
+def _reword(reason: str) -> str:
+    return reword_routing(reason)
 
 
 def _list_deliveries(client: NodeClient) -> Iterator[pb.QueuedDelivery]:
@@ -149,4 +158,6 @@ def _describe(
 
 def _make_printable(text: str) -> str:
     """Keep what a user or a server has written from adding lines to the list."""
+    if text.isprintable():
+        return text
     return "".join(character if character.isprintable() else "?" for character in text)

@@ -28,14 +28,14 @@ import enum
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 
 import msgspec
 import structlog
 
 from router.class_ids import DIRECT_PREFIX
-from router.value import value
+from router.value import replace, value
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.peer_extension import EXIT_REFUSED
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreUncopied

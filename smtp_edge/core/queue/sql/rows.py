@@ -15,8 +15,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
+from itertools import starmap
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -226,6 +227,14 @@ def to_json(value: object) -> str:
     return text.replace("\x7f", "\\u007f")
 
 
+def _from_json(text: str, decoder: msgspec.json.Decoder[T]) -> T:
+    """Decode what `to_json` has written. Raises ValueError, TypeError or RecursionError."""
+    try:
+        return decoder.decode(text)
+    except msgspec.DecodeError:  # msgspec refuses lone surrogates, which stand for bytes that are not UTF-8
+        return cast("T", msgspec.convert(json.loads(text), decoder.type))
+
+
 class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     """The fields of an entry that are stored as one JSON document."""
 
@@ -250,6 +259,25 @@ class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     original: Original | None = None
     generation: int = 0
     is_unedited: bool = False
+
+
+class _StoredDocument(_Document):
+    """A document as it is read. Those of early releases lack some fields."""
+
+    requiretls: bool = False
+    verp: bool = False
+    verp_key: str = ""
+    trace: tuple[str, ...] = ()
+    received_field: str = ""
+    client: str = ""
+    user: str = ""
+    stranger: bool = False
+    selected: tuple[str, ...] = ()
+    message_id: str = ""
+
+
+_DOCUMENT = msgspec.json.Decoder(_StoredDocument)
+_RECIPIENTS = msgspec.json.Decoder(_Packed)
 
 
 def encode_entry(entry: QueueEntry) -> str:
@@ -294,7 +322,7 @@ def encode_recipients(recipients: Sequence[Recipient]) -> str:
 def decode_recipients(text: str) -> tuple[Recipient, ...]:
     """Decode the column `recipients` of a delivery. Raises CorruptRow."""
     try:
-        return _unpack_recipients(json.loads(text))
+        return _unpack_recipients(_from_json(text, _RECIPIENTS))
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"recipients: {describe_error(error)}") from error
 
@@ -313,18 +341,18 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
     """Decode an entry from its row. Without `body` the mail data is empty, but has its true size. Raises CorruptRow."""
     queue_id, origin, received_at, expires_at, size_bytes, spooled, document = row
     try:
-        fields = json.loads(document)
-        has_events = fields["body_type"] == EVENTS_BODY_TYPE
+        fields = _from_json(document, _DOCUMENT)
+        has_events = fields.body_type == EVENTS_BODY_TYPE
         envelope = Envelope(
-            sender=_text(fields["sender"]),
-            recipients=_unpack_recipients(fields["recipients"]),
-            body_type=BodyType.SEVEN_BIT if has_events else BodyType(fields["body_type"]),
-            smtputf8=bool(fields["smtputf8"]),
-            envid=_text(fields["envid"]),
-            ret=_text(fields["ret"]),
-            requiretls=bool(fields.get("requiretls", False)),
-            verp=bool(fields.get("verp", False)),
-            verp_key=_text(fields.get("verp_key", "")),
+            sender=fields.sender,
+            recipients=_unpack_recipients(fields.recipients),
+            body_type=BodyType.SEVEN_BIT if has_events else BodyType(fields.body_type),
+            smtputf8=fields.smtputf8,
+            envid=fields.envid,
+            ret=fields.ret,
+            requiretls=fields.requiretls,
+            verp=fields.verp,
+            verp_key=fields.verp_key,
         )
         return QueueEntry(
             queue_id=queue_id,
@@ -332,18 +360,18 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             expires_at=from_us(expires_at),
             envelope=envelope,
             data=MailData(size_bytes, b"") if body is None else decode_body(size_bytes, spooled, body, find_file),
-            trace=tuple(_text(node) for node in fields["trace"]),
+            trace=fields.trace,
             origin=origin,
-            received_field=_text(fields["received_field"]).encode("latin-1"),
-            client=_text(fields["client"]),
-            user=_text(fields.get("user", "")),
-            stranger=bool(fields.get("stranger", False)),
-            selected=tuple(map(_text, fields.get("selected", ()))),
-            first_client=_text(fields.get("first_client", "")),
+            received_field=fields.received_field.encode("latin-1"),
+            client=fields.client,
+            user=fields.user,
+            stranger=fields.stranger,
+            selected=fields.selected,
+            first_client=fields.first_client,
             has_events=has_events,
-            original=msgspec.convert(fields["original"], Original) if "original" in fields else None,
-            generation=int(fields.get("generation", 0)),
-            is_unedited=bool(fields.get("is_unedited", False)),
+            original=fields.original,
+            generation=fields.generation,
+            is_unedited=fields.is_unedited,
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error
@@ -372,11 +400,5 @@ def _pack_recipients(recipients: Sequence[Recipient]) -> _Packed:
     return [(recipient.address, recipient.orcpt, recipient.notify) for recipient in recipients]
 
 
-def _unpack_recipients(packed: Any) -> tuple[Recipient, ...]:
-    return tuple(Recipient(_text(address), _text(orcpt), Notify(notify)) for address, orcpt, notify in packed)
-
-
-def _text(value: Any) -> str:
-    if not isinstance(value, str):
-        raise TypeError(f"{value!r} is not text")
-    return value
+def _unpack_recipients(packed: _Packed) -> tuple[Recipient, ...]:
+    return tuple(starmap(Recipient, packed))

@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -25,6 +24,7 @@ from router.binding import Binding, BoundExit
 from router.hop_ids import PEER_PREFIX
 from router.policy import ANY_WAY, RoutePolicy
 from router.priority import Priority
+from router.value import replace
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery, Settlement
@@ -52,6 +52,8 @@ from smtp_edge.core.queue.wait_text import CHARACTERS_MAX, parse_ending, parse_t
 
 WAIT_NAMES = ("last_reply", "reason", "stuck", "holds", "wait", "checksum")
 SET_WAIT = ", ".join(f"{name} = ?" for name in WAIT_NAMES)
+RECORD_NAMES = "state, class_id, last_reply, reason, holds, wait, checksum"
+"""The columns from which a record is decoded."""
 WaitColumns = tuple[str, str, str, str, str, int]
 """The values of the columns `WAIT_NAMES`."""
 NO_COLUMNS: WaitColumns = ("", "", "", "", "", 0)
@@ -62,9 +64,12 @@ LENGTHS = 1024
 OPEN_STATES = (QUEUED, DEFERRED, CLAIMED, HELD)
 UNREADABLE = (CorruptRow, ValueError, TypeError, AttributeError, RecursionError)
 """The exceptions that decoding a damaged row can raise."""
+RECORDS_KEPT = 64
+"""So many records are kept encoded and decoded, because most of a long queue waits for the same few reasons."""
 _DEFAULTS = msgspec.to_builtins(NO_WAIT)
 
 
+@lru_cache(maxsize=RECORDS_KEPT)
 def encode_wait(wait: Wait) -> WaitColumns:
     """Encode the record of a delivery that has not ended."""
     text = clean_text(write_text(wait))
@@ -107,19 +112,25 @@ def decode_policy(text: str) -> RoutePolicy:
 
 def decode_wait(row: DeliveryRow) -> Wait:
     """Decode why a delivery waits, whichever release has written its row. Raises ValueError or TypeError."""
-    held = row.state == HELD
-    if row.state in FINAL_STATES:
-        if row.reason and not row.wait:
-            return Wait(WaitReason(row.reason), row.last_reply)
-        return parse_ending(row.last_reply, relayed=row.state == RELAYED)
+    return decode_record(row.state, row.class_id, row.last_reply, row.reason, row.holds, row.wait, row.checksum)
+
+
+@lru_cache(maxsize=RECORDS_KEPT)
+def decode_record(state: str, class_id: str, text: str, reason: str, holds: str, rest: str, checksum: int) -> Wait:
+    """Do what `decode_wait` does, given only the columns `RECORD_NAMES`."""
+    held = state == HELD
+    if state in FINAL_STATES:
+        if reason and not rest:
+            return Wait(WaitReason(reason), text)
+        return parse_ending(text, relayed=state == RELAYED)
     wait = NO_WAIT
-    if row.wait:
-        wait = msgspec.convert(json.loads(row.wait) | {"reason": row.reason}, Wait)
-    if wait.chosen_class and wait.chosen_class != row.class_id:  # its route was removed, or release 0.1.0 moved it
+    if rest:
+        wait = msgspec.convert(json.loads(rest) | {"reason": reason}, Wait)
+    if wait.chosen_class and wait.chosen_class != class_id:  # its route was removed, or release 0.1.0 moved it
         wait = replace(wait, chosen_class="")
-    if row.checksum != _compute_checksum(row.last_reply):
-        return parse_text(row.last_reply, row.class_id, held=held, before=replace(wait, holds=decode_holds(row.holds)))
-    return replace(wait, holds=decode_holds(row.holds) or (BY_OPERATOR,)) if held else wait
+    if checksum != _compute_checksum(text):
+        return parse_text(text, class_id, held=held, before=replace(wait, holds=decode_holds(holds)))
+    return replace(wait, holds=decode_holds(holds) or (BY_OPERATOR,)) if held else wait
 
 
 def decode_delivery(row: DeliveryRow) -> QueuedDelivery:
@@ -150,30 +161,31 @@ def bind_to_named(columns: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the row of a delivery from another queue, bound to the exits that a sink had last named for it there."""
     if columns["state"] not in OPEN_STATES or not columns.get("wait"):
         return columns
-    try:
-        wait = decode_wait(DeliveryRow(**{name: columns[name] for name in DELIVERY_TYPES if name in columns}))
-    except UNREADABLE:
-        return columns
+    return _change_wait(columns, _bind)
+
+
+def _bind(wait: Wait) -> Wait | None:
     exits = tuple(BoundExit(hop_id) for hop_id in wait.named if not hop_id.startswith(PEER_PREFIX))
     if not exits or wait.binding is not None or wait.provider:  # every node finds the provider in the header
-        return columns
-    return {**columns, **dict(zip(WAIT_NAMES, encode_wait(replace(wait, binding=Binding(exits))), strict=True))}
+        return None
+    return replace(wait, binding=Binding(exits))
 
 
 def add_hold(columns: Mapping[str, Any], hold: Hold) -> Mapping[str, Any]:
     """Return the row of a delivery from another queue with a further hold, unless it has ended or is corrupt."""
     if columns["state"] not in OPEN_STATES:
         return columns
+    return {**_change_wait(columns, lambda wait: wait.hold([hold])), "state": HELD, "due_at": None}
+
+
+def _change_wait(columns: Mapping[str, Any], change: Callable[[Wait], Wait | None]) -> Mapping[str, Any]:
+    """Return a row with the record that `change` returns, if any. An unreadable record counts as an empty one."""
     try:
         wait = decode_wait(DeliveryRow(**{name: columns[name] for name in DELIVERY_TYPES if name in columns}))
     except UNREADABLE:
         wait = NO_WAIT
-    return {
-        **columns,
-        "state": HELD,
-        "due_at": None,
-        **dict(zip(WAIT_NAMES, encode_wait(wait.hold([hold])), strict=True)),
-    }
+    changed = change(wait)
+    return columns if changed is None else {**columns, **dict(zip(WAIT_NAMES, encode_wait(changed), strict=True))}
 
 
 def upgrade_queue(connection: Connection) -> None:

@@ -628,6 +628,20 @@ class StoreContract:
         assert len(await store.claim(9, AT)) == 4, "no message waits for the budget"
         await store.close()
 
+    async def test_holds_change_in_bulk_except_those_of_claimed_mail(self, store: DatabaseStore) -> None:
+        deferred, claimed = (await store.put(build_new("one", "two"))).claims
+        await store.settle([build_deferral(deferred, 60)])
+        queued = build_new()
+        await store.put(queued, claim=False)
+        first = await store.change_holds(lambda wait: wait.hold([BY_OPERATOR]), build_note("held"), FIRST, 2)
+        assert (first.changed, first.left) == ([deferred.key], [claimed.key])
+        last = await store.change_holds(lambda wait: wait.hold([BY_OPERATOR]), build_note("held"), first.after, 2)
+        assert (last.changed, last.left, last.after) == ([(queued.entry.queue_id, 0)], [], None)
+        assert ((await store.summary()).held, store.backlog_counts()) == (2, {"two": 1})
+        assert await store.claim(9, AT + timedelta(days=1)) == []
+        await store.change_holds(lambda wait: wait.release(BY_OPERATOR), build_note("released"), FIRST, 9)
+        assert len(await store.claim(9, AT)) == 2
+
     async def test_summary_counts_by_class(self, store: DatabaseStore) -> None:
         old = AT - timedelta(minutes=5)
         first = await store.put(build_new("one", received_at=old))
