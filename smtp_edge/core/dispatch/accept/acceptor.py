@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 import structlog
@@ -18,6 +17,7 @@ import structlog
 from router.decision import Hop, RouteQuery, Source
 from router.policy import NO_SENDER, DestinationClass, Submission
 from router.priority import NORMAL, Priority
+from router.value import replace
 from smtp_edge.base.smtp.peer_extension import describe_credit
 from smtp_edge.base.storage.errors import NextHopRefusal, StoreDoubt, StoreError, StoreFaultKind, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter, discard
@@ -46,7 +46,7 @@ log = structlog.get_logger()
 
 DRAINED = Reply(451, "this relay is being drained", "4.3.2")
 ALIAS_CHECK_S = 2.0
-"""How long a stranger waits while the sinks are asked whether they replace a recipient. Then the message is stored."""
+"""How long a client waits while the sinks are asked whether they replace a recipient. Then the message is stored."""
 Verdict = Callable[[], Awaitable[Reply | None]]
 """Waits for a feature's decision on a message, and returns its refusal or None."""
 
@@ -136,16 +136,18 @@ class QueueAcceptor:
 
         `on_reply` is called exactly once, and never from inside this call. If our own code fails, the client gets 451.
         """
-        if message.stranger and self._configuration.sinks.expanders and not message.client.peer_id:
-            self._answer_later(self._receive_from_stranger(message), on_reply)
+        sinks = self._configuration.sinks
+        may_wait = message.stranger or sinks.expands_locally
+        if sinks.expanders and may_wait and not message.client.peer_id:
+            self._answer_later(self._receive_after_asking(message), on_reply)
         else:
             self._start(message, on_reply, expands=not message.client.peer_id)
 
-    async def _receive_from_stranger(self, message: ReceivedMessage) -> Reply:
-        """Take a message from a client that may not relay, and skip alias expansion if no sink would change it.
+    async def _receive_after_asking(self, message: ReceivedMessage) -> Reply:
+        """Take a message, and skip alias expansion if no sink would change it.
 
-        Expansion requires storing the message first. A later refusal by the next hop would then cause a bounce, perhaps
-        to a forged sender. Without expansion, the client can get that refusal as its reply.
+        Expansion requires storing the message first, and two further commits. A later refusal by the next hop would
+        cause a bounce, perhaps to a forged sender. Without expansion, the client can get that refusal as its reply.
         """
         sinks = self._configuration.sinks
         envelope = message.envelope
@@ -155,7 +157,8 @@ class QueueAcceptor:
         sinks.acquire()
         try:
             with suppress(TimeoutError, SinkFailure):
-                expands = await asyncio.wait_for(sinks.may_expand(facts), ALIAS_CHECK_S)
+                async with asyncio.timeout(ALIAS_CHECK_S):
+                    expands = await sinks.may_expand(facts)
         finally:
             sinks.release()
         answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()

@@ -14,6 +14,7 @@ Manual: docs/builtin-sinks.md.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
@@ -28,6 +29,9 @@ from smtp_edge.features.builtin_sinks.aliases.file import TARGETS_MAX, AliasEntr
 from smtp_edge.sinks.api import Expansion, Message, Recipient, Sink
 
 log = structlog.get_logger()
+
+_SERVER_TABLE = re.compile(r"\b(ldap|pgsql|mysql|sqlite|tcp|socketmap|unix):")
+"""Finds a table whose look-ups may have to wait, also inside a `unionmap:` or after `proxy:`."""
 
 
 class AliasTable:
@@ -178,6 +182,8 @@ class Aliases(Sink):
             self._file = watch_table(self, path, AliasTable, tuple(domains), plus, build=self._review, kind="aliases")
         self._map = AddressMap(tables, domains if tables else (), plus, origin, keep_extension=keep_extension)
         self.watched_files = list_watched(self, self._map)
+        names = [tables] if isinstance(tables, str) else tables
+        self.expands_locally = not any(map(_SERVER_TABLE.search, [*names, *domains]))
 
     def _review(self, table: AliasTable) -> AliasTable:
         """Log the repeated names of a table that has been read, and return the table."""

@@ -84,6 +84,7 @@ class Lists(Sink):
     """
 
     takes_own_mail = True
+    expands_locally = True
 
     alone = True
 

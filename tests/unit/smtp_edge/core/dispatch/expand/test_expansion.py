@@ -97,6 +97,19 @@ async def test_a_stranger_gets_the_refusal_for_a_recipient_that_has_no_alias(tmp
         assert sent(bench) == {("sue@example.net", BOB): 1, ("sue@example.net", ANN): 1}
 
 
+@pytest.mark.parametrize(("more", "passed"), [([], 1), (["unionmap:{unix:passwd.byname}"], 0)])
+async def test_mail_without_an_alias_is_not_stored_unless_a_table_may_be_slow(
+    tmp_path: Path, more: list[str], passed: int
+) -> None:
+    sink = Aliases(tables=[f"inline:{{{LIST}={BOB}}}", *more])
+    async with bench_of(tmp_path, sink, cut_through=True) as bench:
+        for address in (ANN, LIST):
+            assert (await bench.acceptor.accept(message(address))).code == 250
+        await idle(bench)
+        assert sent(bench) == {("sue@example.net", BOB): 1, ("sue@example.net", ANN): 1}
+        assert bench.context.counters.passed == passed
+
+
 @pytest.mark.parametrize("trouble", ["does not say", "fails", "hangs"])
 async def test_the_mail_of_a_stranger_is_expanded_in_doubt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str
