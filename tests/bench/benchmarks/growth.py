@@ -320,11 +320,11 @@ def _open_list(folder: Path, queue: str, count: int, limits: str = "") -> Iterat
         cluster = Cluster(folder, relays=relays, hosts=(), external={"main": provider.port}, settings=settings)
         relay = stack.enter_context(cluster).relays["relay A"]
         edit(relay, "[queue]", f"{LISTS}[queue]")
-        _add_members(relay.data_dir / "sinks" / "lists", count)
+        add_members(relay.data_dir / "sinks" / "lists", count)
         yield Post(cluster, provider, [*_start(cluster), *database_pids])
 
 
-def _add_members(folder: Path, count: int) -> None:
+def add_members(folder: Path, count: int) -> None:
     def add(state: State) -> list[Effect]:
         for number in range(count):
             state.add(f"m{number}@people.test")
