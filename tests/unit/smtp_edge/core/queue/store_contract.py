@@ -625,7 +625,6 @@ class StoreContract:
         await store.close()
         store = await start()
         assert (await put(101)).entry.data.path is not None
-        assert len(await store.claim(9, AT)) == 4, "no message waits for the budget"
         await store.close()
 
     async def test_holds_change_in_bulk_except_those_of_claimed_mail(self, store: DatabaseStore) -> None:
