@@ -4,8 +4,8 @@
 
 A pattern such as `queue` or `table/*` selects cases; `--list` names them. Figures are CPU seconds of the command and of
 the relay together. Postfix takes part at the larger size. The exit code is 1 if ten times the size costs more than
-twelve times as much. `--short` takes smaller sizes, except for the queue. Needs root, and Debian's postfix and
-postfix-pcre.
+twelve times as much. `--short` takes a tenth of the sizes and, without a pattern, only some cases. Needs root, and
+Debian's postfix and postfix-pcre.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ GROWTH_MAX = 12
 NOISE_S = 0.02
 """A smaller cost counts as this one when the growth is judged."""
 SHORT_DIVISOR = 10
+SHORT_CASES = ("queue", "table/aliases hash", "table/access cidr", "table/header_checks", "message/*", "list")
 MESSAGES = 100
 CLIENTS = 20
 STALL_S = 120.0
@@ -77,7 +78,6 @@ class Case:
     size: int
     play: Play
     play_postfix: Play | None = None
-    shrinks: bool = True
 
 
 def send(count: int, recipients: Callable[[int], Sequence[str]], content: bytes = MESSAGE, clients: int = 1) -> None:
@@ -399,7 +399,7 @@ def play_simulation(site: Site, duration_s: int) -> Meter:
 
 
 CASES = {
-    "queue": Case(1000, play_queue, play_postfix_queue, shrinks=False),
+    "queue": Case(1000, play_queue, play_postfix_queue),
     **{
         f"table/{name}": Case(item.size, item.play, item.play_postfix if item.parameter else None)
         for name, item in TABLES.items()
@@ -418,13 +418,14 @@ CASES = {
 def main() -> int:
     """Play the selected cases, and print a table for each."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("patterns", nargs="*", default=["*"])
+    parser.add_argument("patterns", nargs="*")
     parser.add_argument("--list", action="store_true")
     parser.add_argument("--short", action="store_true")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--commit", help="an earlier commit that takes part at the larger size")
     arguments = parser.parse_args()
-    names = [name for name in CASES if any(fnmatch(name, pattern) for pattern in arguments.patterns)]
+    patterns = arguments.patterns or (SHORT_CASES if arguments.short else ["*"])
+    names = [name for name in CASES if any(fnmatch(name, pattern) for pattern in patterns)]
     if arguments.list or not names:
         print("\n".join(CASES))
         return int(not names)
@@ -440,7 +441,7 @@ def main() -> int:
         subprocess.run(["openssl", "genrsa", "-out", place.disk / "dkim.pem", "2048"], check=True, capture_output=True)
         for name in names:
             case = CASES[name]
-            size = case.size // SHORT_DIVISOR if arguments.short and case.shrinks else case.size
+            size = case.size // SHORT_DIVISOR if arguments.short else case.size
             try:
                 failures += report(name, size, measure(case, size, arguments.rounds, place, release))
             except (RelayError, smtplib.SMTPException) as error:
