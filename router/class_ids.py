@@ -8,6 +8,12 @@ ABOVE = ">"
 LIMIT_DIGITS_MAX = 16
 
 
+ALL_DOMAINS = f"{DIRECT_PREFIX}*"
+"""The class that stands for all direct delivery, and its one exit."""
+MX_NAME = "MX hosts"
+"""The name under which all MX hosts are shown together."""
+
+
 def split_class_id(class_id: str) -> tuple[str, int]:
     """Split a class id into the route's name, or `mx:DOMAIN`, and the size that its mail exceeds, or 0."""
     name, _, limit = class_id.partition(ABOVE)
@@ -16,6 +22,8 @@ def split_class_id(class_id: str) -> tuple[str, int]:
 
 def name_route(class_id: str) -> str:
     """Return what people are shown for a class: `default`, or `default (over 40 MiB)` for the route's large mail."""
+    if class_id == ALL_DOMAINS:
+        return "direct delivery"
     name, above_bytes = split_class_id(class_id)
     return f"{name} (over {name_size(above_bytes)})" if above_bytes else name
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from router.class_ids import DIRECT_PREFIX, MX_VIA
+from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX, MX_NAME, MX_VIA
 
 HOST_PREFIX = "host:"
 PEER_PREFIX = "peer:"
@@ -10,6 +10,8 @@ PEER_PREFIX = "peer:"
 
 def name_hop(hop_id: str, names: Mapping[str, str] | None = None) -> str:
     """Return the name of a next hop, given its id, such as `host:NAME`. `names` has the nodes' names by node id."""
+    if hop_id == ALL_DOMAINS:
+        return MX_NAME
     _, _, name = hop_id.partition(":")
     return names.get(name, name) if names and hop_id.startswith(PEER_PREFIX) else name or hop_id
 

@@ -52,6 +52,12 @@ groups:
     annotations: &finding
       summary: '{{ $labels.cause }}: {{ $labels.subject }}'
       description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#{{ $labels.cause }} says what to do.'
+  - alert: SmtpmeshAllDrained
+    # The wait allows for an upgrade of the only node.
+    expr: 'smtpmesh:trouble{cause=~"all-drained",level!="note"}'
+    for: 10m
+    labels: *level
+    annotations: *finding
   - alert: SmtpmeshDiskFullSoon
     # Less than 5 GB are free, and at the rate of the last hour the disk is full within a day.
     expr: >-
@@ -242,7 +248,7 @@ groups:
       description: 'It has too little CPU time.'
   - alert: SmtpmeshFinding
     # Every other warning and critical finding.
-    expr: 'smtpmesh:trouble{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|cut-off|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail"} unless smtpmesh:trouble{cause=~"throttled|canary-mailbox|one-copy|copies-stay",level="warning"}'
+    expr: 'smtpmesh:trouble{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|cut-off|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail|all-drained"} unless smtpmesh:trouble{cause=~"throttled|canary-mailbox|one-copy|copies-stay",level="warning"}'
     for: 2m
     labels: *level
     annotations: *finding

@@ -24,8 +24,9 @@ from router.choice.next_hop import NextHopChooser
 from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
 from router.choice.tier import Tier
-from router.class_ids import DIRECT_PREFIX
+from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX
 from router.decision import PEER, Hop, Rule
+from router.explain.advertised import read_condition
 from router.explain.candidates import Candidates, add_condition, add_site
 from router.explain.closed_exits import ClosedExits, find_closed
 from router.explain.conditions import HopConditions
@@ -41,8 +42,8 @@ from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
-from router.planning.topology import Arc, without_backups
-from router.policy import DestinationClass
+from router.planning.topology import Arc, by_ends, without_backups
+from router.policy import DestinationClass, RoutePolicy
 from router.priority import Priority
 from router.sites.sites import Sites
 from router.waiting import NoHop
@@ -259,13 +260,15 @@ class Explanations:
         offered_mps: Mapping[str, Mapping[str, float]] | None = None,
         period_s: float = PERIOD_S,
         named: DestinationClass | None = None,
+        direct: RoutePolicy | None = None,
     ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
         """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
 
         `load_mps` is the load of each class, or None for as much as can be delivered now. It is spread evenly over the
         node ids in `at`, by default over all nodes that are not draining. `offered_mps` replaces both for the classes
         that it has, with the messages a second by node id. The results are means over `period_s`, in which quotas may
-        run out. Classes of single domains are left out. With `named`, only the mail for those exits is forecast.
+        run out. With `named`, only the mail for those exits is forecast. With the policy `direct`, the mail for all MX
+        hosts is forecast as the class `ALL_DOMAINS`.
         """
         serving = self._list_names().keys() - self._list_draining() - set(self.views.snapshot.away)
         loaded_nodes = sorted(at or serving)
@@ -294,6 +297,13 @@ class Explanations:
         if named is not None:
             class_ids = [named.class_id]
         prepared = [prepare(class_id) for class_id in class_ids]
+        if direct is not None:
+            arcs = self._list_direct_arcs(direct, now)
+            mps = sum(estimate_capacities(arcs, {}).values()) if load_mps is None else load_mps
+            demand = (offered_mps or {}).get(ALL_DOMAINS, _spread(mps, loaded_nodes))
+            no_transit = self.views.list_excluded_relays(direct) | drained
+            class_ids.append(ALL_DOMAINS)
+            prepared.append(partial(ClassDemand, arcs, demand, no_transit, successors))
 
         def compute() -> tuple[WhatIfAnswer, ...]:
             classes = [describe() for describe in prepared]
@@ -328,10 +338,35 @@ class Explanations:
         else:
             list_arcs = replace(self.views.create_builder(named, now), pin=None).freeze_arcs()
         closed = self.find_closed(class_id, now)
-        # A peer that gossip has lost may still take mail from this node.
+        served_as = self.views.get_class(class_id).served_as
+        failed = {
+            (node.node_id, link.hop)
+            for node in self.views.snapshot.nodes
+            for link in node.links
+            if link.condition and node.node_id != self.node_id and read_condition(link, served_as).is_fault
+        }
+        dead = self._list_dead(now)
+
+        def is_open(arc: Arc) -> bool:
+            return closed.allows(arc) and arc.origin not in dead and (arc.origin, arc.hop.id) not in failed
+
+        return lambda: list(filter(is_open, list_arcs()))
+
+    def _list_direct_arcs(self, policy: RoutePolicy, now: float) -> list[Arc]:
+        """Return the links that carry the mail for a domain of which nothing is known."""
+        topology = self.views.topology
+        arcs = topology.list_arcs_into(ALL_DOMAINS) if ALL_DOMAINS in topology.graph else []
+        arcs = [arc for arc in arcs if topology.allows_exit(policy, arc)]
+        if policy.transit:
+            tables = (table for origin, table in topology.peer_arcs.items() if origin != self.node_id)
+            arcs += [*self.views.get_network(now).arcs, *(arc for table in tables for arc in table.values())]
+        dead = self._list_dead(now)
+        return sorted((arc for arc in arcs if arc.origin not in dead), key=by_ends)
+
+    def _list_dead(self, now: float) -> set[str]:
+        """Return the nodes that are away. A peer that gossip has lost may still take mail from this node."""
         working = {link.hop.name for link in self.views.get_network(now).links.values() if link.in_service}
-        dead = {node_id for node_id in self.views.snapshot.away if node_id not in working}
-        return lambda: [arc for arc in list_arcs() if closed.allows(arc) and arc.origin not in dead]
+        return {node_id for node_id in self.views.snapshot.away if node_id not in working}
 
     def _list_accounts(
         self, now: float, period_s: float, serving: Collection[str], *, dead: Collection[str]

@@ -7,15 +7,18 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from router.hop_states import HopState
 from smtp_edge.base.monitoring.amounts import bound, count_deliveries, count_of
 from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S, find_bucket
 
 if TYPE_CHECKING:
     from smtpmesh.admin.v1 import admin_pb2 as pb
 
-STATES = {"refusing": "refusing mail", "draining": "drained", "set-aside": "set aside", "out-of-quota": "out of quota"}
+STATES = {state.value: state.words for state in HopState} | {"draining": "drained"}
 UNTESTED_MIN_S = 15
 """A shorter doubt about the end of an outage is not mentioned."""
+UNTESTED_BEFORE_MIN_S = 5
+"""A shorter doubt about its start is not mentioned."""
 LATE_BUCKET = DELAY_BOUNDS_S.index(3.0) + 1
 """Mail that is delivered after an outage is mentioned if its delay is in this bucket or a later one."""
 HURT_BUCKET = DELAY_BOUNDS_S.index(10.0) + 1
@@ -122,7 +125,8 @@ def describe_length(outage: pb.Outage) -> str:
     proven_s = outage.out_s - outage.untested_s
     length = format_length(proven_s) if proven_s >= 1 else "a moment"
     is_end_unknown = outage.untested_s > UNTESTED_MIN_S or outage.ongoing or not outage.ended
-    if outage.began_earlier or is_end_unknown:
+    is_start_unknown = outage.began_earlier or outage.untested_before_s > UNTESTED_BEFORE_MIN_S
+    if is_start_unknown or is_end_unknown:
         length = f"at least {length}"
     return f"{length} in all, {outage.times} times" if outage.times > 1 else length
 

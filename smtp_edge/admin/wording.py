@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from router.class_ids import split_class_id
 from router.hop_ids import PEER_PREFIX, name_hop
+from router.hop_states import HopState
 from router.settings import BACKUP_COST
 from smtp_edge.base.monitoring.amounts import count_of, duration, join_with_and
 from smtp_edge.base.monitoring.causes import Level
@@ -65,7 +66,7 @@ FAILURES = {
 }
 """Words for the kinds of failed attempts whose names do not explain themselves."""
 TIER_STATES = {"first": "is in use", "overflow": "takes overflow", "standby": "stands by", "out": "takes no mail now"}
-CLOSED_STATES = frozenset({"down", "refusing", "hanging", "draining", "set-aside", "out-of-quota"})
+CLOSED_STATES = frozenset(state.value for state in HopState if not state.takes_mail)
 """The states of a next hop that takes no mail."""
 NO_NEWS = "no-news"
 """The state of the links of an unreachable node, whose last report says nothing about the present."""
@@ -165,12 +166,6 @@ def join_causes(texts: Iterable[str]) -> str:
 def is_measured(link: pb.NextHop | pb.Link) -> bool:
     """Return False while a link's availability and reliability are mostly the values that it has started with."""
     return link.samples >= SAMPLES_MEASURED
-
-
-def list_unproven(forecast: pb.Forecast) -> list[str]:
-    """Return the names of the smart hosts that a forecast gives more mail than they are known to take."""
-    guessed = (item for item in forecast.exits if item.HasField("seen_mps"))
-    return [name_hop(item.hop) for item in guessed if round(item.delivered_mps, 1) > round(item.seen_mps, 1)]
 
 
 def find_share(hop: pb.NextHop) -> float:

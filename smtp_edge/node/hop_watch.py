@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from router.class_ids import DIRECT_PREFIX, split_class_id
+from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX, split_class_id
 from router.decision import MX, Hop, HopState
 from router.engine import RoutingEngine
 from router.explain.conditions import Condition
@@ -23,8 +23,6 @@ from router.links.fault_list import OTHER_CLASS
 from router.links.measured_link import MeasuredLink
 from smtp_edge.node.events import HopChange
 
-ALL_DOMAINS = f"{DIRECT_PREFIX}*"
-"""The route that stands for the rows of all domains, in which a smart host or a peer has one state."""
 OVERALL = ""
 """The route that stands for all mail."""
 

@@ -159,6 +159,20 @@ def test_a_waiting_message_says_why_and_markup_stays_text_in_every_view(cluster:
         expect(page.locator("u, main img, main .notices .notice")).to_have_count(0)
 
 
+def test_a_search_shows_the_fate_of_the_recipient_that_it_names(cluster: JoinedCluster, page: Page) -> None:
+    cluster.host.replies["typo.example"] = "550 5.1.1 no such user"
+    recipients = [*(f"member{number}@club.example" for number in range(29)), "anm@typo.example"]
+    with cluster.connect("mx1") as client:
+        client.sendmail("", recipients, "Subject: Minutes\r\n\r\n")
+    wait_until(lambda: recipients[24] in cluster.host.delivered, 30, "the message is delivered")
+    find(page, recipients[24])
+    fates = page.get_by_role("region", name="Recipients")
+    expect(fates.locator("tbody tr", has_text="delivered")).to_contain_text(re.compile("^member24@.* and 9 others"))
+    row = show(page, f"search?q={recipients[24]}").locator("tbody tr")
+    expect(row).to_contain_text(re.compile("^member24@club.example and 29 more.*deliveredothers: 1 bounced"))
+    expect(row).not_to_contain_text("550")
+
+
 def test_refused_mail_is_found(cluster: JoinedCluster, page: Page) -> None:
     with cluster.connect("mx2") as client, pytest.raises(smtplib.SMTPRecipientsRefused):
         client.sendmail("typo@refused.example", ["nobody@example..net"], "Subject: Hello\r\n\r\n")
@@ -277,7 +291,7 @@ def test_a_script_stops_and_resumes_a_sender_by_the_short_form(cluster: JoinedCl
         body = {"order": order, "name": "script@example.org", "dry_run": dry_run}
         return page.request.post(page.url.partition("#")[0] + "sender", data=body).json()["result"]
 
-    nothing = {"name": "script@example.org", "deliveries": 0, "missing": []}
+    nothing = {"name": "script@example.org", "deliveries": 0, "still_held": 0, "missing": []}
     assert give("release") == give("stop") == nothing
     cluster.send("mx2", "script@example.org", "ann@script.example")
     assert give("resume", dry_run=True) == give("resume") == nothing | {"deliveries": 1}

@@ -200,7 +200,7 @@ def test_drain_and_reload_reach_both(cluster: Cluster, relay: Relay) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert [is_serving(admin, CALL_MAX_S) for admin in relay.admins] == [False, False]
     health = smtpmesh(relay, "health")
-    assert health.returncode == 0
+    assert (health.returncode, "no node accepts mail: relay-a is drained" in health.stdout) == (2, True)
     assert re.findall(r"note draining \((.*)\) reported since", health.stdout) == ["relay-a"]
     assert smtpmesh(relay, "node", "undrain").stdout.splitlines() == [
         "relay-a-1 accepts mail again",

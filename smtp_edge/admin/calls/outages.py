@@ -115,6 +115,7 @@ def convert_outage_log(pages: Iterable[Summary], last_look_s: float) -> pb.ListS
             ended=spell.has_ended,
             routes=spell.routes,
             untested_s=spell.untested_s,
+            untested_before_s=spell.untested_before_s,
             own_since_unix_s=spell.own_since_s,
             is_compared=spell.unheard is not None,
             unheard=spell.unheard,

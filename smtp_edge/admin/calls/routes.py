@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gossip.linkstate import Snapshot
-from router.class_ids import DIRECT_PREFIX
+from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX
 from router.decision import MX, PEER, Hop, RouteQuery
 from router.explain.outlook import PERIOD_S
 from router.explain.reports import RouteRow
@@ -170,11 +170,18 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         raise CallError(str(error), INVALID_ARGUMENT) from error
     current = read_load(snapshot, at)
     is_current = bool(current) and request.current_load and not request.load_mps
-    loaded = [] if is_current else [name for name in node.engine.class_ids if request.class_id in ("", name)]
-    offered = {name: current.get(name, {}) for name in node.engine.class_ids if name not in loaded}
+    class_ids = [*node.engine.class_ids, ALL_DOMAINS]
+    loaded = [] if is_current else [name for name in class_ids if request.class_id in ("", name)]
+    offered = {name: current.get(name, {}) for name in class_ids if name not in loaded}
     period_s = request.period_s or PERIOD_S
     forecast = node.engine.explanations.what_if(
-        hypothesis, node.context.now(), load_mps=request.load_mps or None, at=at, offered_mps=offered, period_s=period_s
+        hypothesis,
+        node.context.now(),
+        load_mps=request.load_mps or None,
+        at=at,
+        offered_mps=offered,
+        period_s=period_s,
+        direct=next((rule.policy for rule in reversed(node.table.rules) if rule.direct), None),
     )
     chosen = _select_class(await asyncio.to_thread(forecast), request.class_id)
     classes = [convert_answer(answer, nodes, _list_faults(node, answer.class_id)) for answer in chosen]
@@ -211,6 +218,8 @@ async def _forecast_named(
 
 
 def _list_faults(node: Node, class_id: str) -> list[str]:
+    if class_id == ALL_DOMAINS:
+        return []
     return list(filter(None, node.engine.causes.describe_hosts(class_id, node.context.now()).values()))
 
 
@@ -242,7 +251,6 @@ def _select_class(answers: Sequence[WhatIfAnswer], class_id: str) -> list[WhatIf
     chosen = [answer for answer in answers if class_id in ("", answer.class_id)]
     if not chosen:
         known = ", ".join(answer.class_id for answer in answers)
-        known = known or "none: domains that are delivered directly cannot be predicted"
         raise CallError(f"there is no route {class_id!r}; there are: {known}", NOT_FOUND)
     return chosen
 

@@ -133,7 +133,7 @@ def _build_message(records: list[pb.MailRecord]) -> pb.FoundMessage:
     message.first.subject = next((record.subject for record in records if record.subject), "")
     outcomes = [outcome for record in reversed(records) for outcome in record.outcomes]
     if outcomes:
-        outcome = min(outcomes, key=lambda outcome: _rank(outcome.status))
+        outcome = min(outcomes, key=lambda outcome: rank_status(outcome.status))
         message.status = outcome.status
         message.node_name = outcome.node_name
         message.outcome.CopyFrom(outcome)
@@ -154,7 +154,8 @@ def _drop_repeated_outcomes(records: Sequence[pb.MailRecord]) -> None:
                 del record.outcomes[number]
 
 
-def _rank(status: str) -> int:
+def rank_status(status: str) -> int:
+    """Return a sort key that puts the status first that needs most attention."""
     return BY_URGENCY.index(status) if status in BY_URGENCY else 0  # a newer node may know more statuses
 
 

@@ -394,6 +394,8 @@ def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen], lin
     proven_s = max(seen.proven_s for seen in run)
     outage.until_unix_s = last.until_s if outage.ended or outage.ongoing else proven_s
     outage.untested_s = round(outage.until_unix_s - proven_s, 1)
+    worked_s = max(seen.since_s - seen.sighting.untested_before_s for seen in _list_firsts(run))
+    outage.untested_before_s = round(max(0.0, outage.since_unix_s - worked_s), 1)
     by_node = defaultdict(list)
     for seen in run:
         by_node[seen.node].append(seen.sighting)
@@ -413,6 +415,11 @@ def _build_outage(kind: str, run: Sequence[_Seen], watched: Sequence[_Seen], lin
     if all(routes):
         outage.routes.extend(sorted(set().union(*routes)))
     return outage
+
+
+def _list_firsts(run: Sequence[_Seen]) -> list[_Seen]:
+    """Return the earliest sighting of each node."""
+    return list({seen.node: seen for seen in reversed(run)}.values())
 
 
 def _list_parts(stretches: Iterable[Sequence[_Seen]]) -> Iterator[float]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from collections.abc import Sequence
+from dataclasses import replace
 
-from router.decision import Pick, RouteQuery
-from router.engine import RoutingEngine
+from router.decision import RouteQuery
 from smtp_edge.admin.responses import convert
+from smtp_edge.config.own_classes import EXPANSION, REFUSED
 from smtp_edge.core.queue.entry import Claim, ClassBacklog, DeliveryState
 from smtp_edge.node.node import Node
+from smtp_edge.sinks.engine.mesh_router import build_query
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 READ_MAX = 1000
@@ -29,9 +31,6 @@ async def read_progress(node: Node) -> pb.GetDrainResponse:
     waiting = sum(item.count for item in summary.classes)
     has_mail = waiting or summary.held or summary.corrupt
     sessions = node.inbound.session_count
-    engine = node.engine
-    now = node.context.now()
-    at = node.context.clock()
     names = {f"peer:{record.node_id}": record.info.name for record in node.gossip.snapshot().nodes}
     return pb.GetDrainResponse(
         node_id=node.identity.node_id,
@@ -43,7 +42,7 @@ async def read_progress(node: Node) -> pb.GetDrainResponse:
         deferred=sum(item.deferred for item in summary.classes),
         held=summary.held,
         corrupt=summary.corrupt,
-        in_flight=sum(link.open_count for link in engine.measured_links()),
+        in_flight=sum(link.open_count for link in node.engine.measured_links()),
         in_doubt=sum(bool(claim.delivery.in_doubt_hop) for claim in oldest),
         sessions=sessions,
         classes=[
@@ -51,7 +50,7 @@ async def read_progress(node: Node) -> pb.GetDrainResponse:
                 class_id=item.class_id,
                 waiting=item.count,
                 deferred=item.deferred,
-                reason=_explain_class(engine, item, names, now),
+                reason=_explain_class(node, item, oldest, names),
             )
             for item in summary.classes
         ],
@@ -62,30 +61,49 @@ async def read_progress(node: Node) -> pb.GetDrainResponse:
                 class_id=claim.delivery.class_id,
                 state=claim.delivery.state.value,
                 next_attempt_at=convert.convert_time(claim.delivery.next_attempt_at),
-                reason=explain_left(engine, claim, names, now, at),
+                reason=explain_left(node, claim, names),
             )
             for claim in oldest[:SHOWN_MAX]
         ],
     )
 
 
-def _explain_class(engine: RoutingEngine, item: ClassBacklog, names: dict[str, str], now: float) -> str:
-    """Say where the mail of a class goes. If all of it is deferred, only a peer can take it now."""
-    return _explain(engine, RouteQuery(item.class_id, peers_only=item.deferred == item.count), names, now)
+def build_present_query(node: Node, claim: Claim) -> RouteQuery:
+    """Return what the router would be asked if a delivery were due, with the hops to which it is bound."""
+    dispatcher = node.dispatcher
+    query = build_query(dispatcher.request_of(claim), named=dispatcher.list_named_hops(claim.delivery))
+    return replace(query, peers_only=False, binding=dispatcher.find_binding(claim.delivery))
 
 
-def explain_left(engine: RoutingEngine, claim: Claim, names: dict[str, str], now: float, at: datetime) -> str:
+def _explain_class(node: Node, item: ClassBacklog, oldest: Sequence[Claim], names: dict[str, str]) -> str:
+    """Say where the oldest delivery of a class goes. If all its mail is deferred, only a peer can take it now."""
+    own = (claim for claim in oldest if claim.delivery.class_id == item.class_id)
+    first = next((claim for claim in own if claim.delivery.state is not DeliveryState.HELD), None)
+    peers_only = item.deferred == item.count
+    if first is None:
+        return _explain(node, RouteQuery(item.class_id, peers_only=peers_only), names)
+    return _explain_claim(node, first, names, peers_only=peers_only)
+
+
+def explain_left(node: Node, claim: Claim, names: dict[str, str]) -> str:
     """Return a phrase that names a delivery's next hop, or says why the delivery cannot leave a draining node."""
     delivery = claim.delivery
     if delivery.state is DeliveryState.HELD:
         return HELD
-    early = delivery.next_attempt_at is not None and delivery.next_attempt_at > at
-    return _explain(engine, RouteQuery(delivery.class_id, claim.entry.trace, peers_only=early), names, now)
+    is_early = delivery.next_attempt_at is not None and delivery.next_attempt_at > node.context.clock()
+    return _explain_claim(node, claim, names, peers_only=is_early)
 
 
-def _explain(engine: RoutingEngine, query: RouteQuery, names: dict[str, str], now: float) -> str:
-    """Return a phrase that names the hop which the router picks for `query`, or its reason for picking none."""
-    answer = engine.pick(query, now)
-    if isinstance(answer, Pick):
-        return f"goes to {names.get(answer.hop.id, answer.hop.id)}"
-    return str(answer) + (", and its next attempt is not due" if query.peers_only else "")
+def _explain_claim(node: Node, claim: Claim, names: dict[str, str], *, peers_only: bool) -> str:
+    if claim.delivery.class_id in (EXPANSION, REFUSED):
+        return "it is finished at this node"
+    return _explain(node, replace(build_present_query(node, claim), peers_only=peers_only), names)
+
+
+def _explain(node: Node, query: RouteQuery, names: dict[str, str]) -> str:
+    """Return a phrase that names the hop which the router would pick for `query`, or its reason for picking none."""
+    decision = node.engine.decide(query, node.context.now())
+    if decision.chosen is not None:
+        return f"goes to {names.get(decision.chosen.id, decision.chosen.id)}"
+    reason = f"it may go only to {' or '.join(hop.id for hop in query.named)}" if query.named else decision.rule
+    return reason + (", and its next attempt is not due" if query.peers_only else "")

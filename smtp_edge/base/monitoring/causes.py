@@ -1467,6 +1467,17 @@ class Cause(enum.StrEnum):
             while mail has no other way out.
         """,
     )
+    ALL_DRAINED = Entry(
+        name="all-drained",
+        topic=Topic.ORDERS,
+        level=CRITICAL,
+        title="no node accepts mail",
+        step="End the drain of a node: smtpmesh node undrain NAME",
+        text="""
+            Every running node is [drained](operations.md#restart-a-node) or overloaded, so all clients are turned away.
+            Run `smtpmesh node undrain` on one of them. Notices and alerts wait ten minutes, for an upgrade.
+        """,
+    )
     HOST_DRAINED = Entry(
         name="host-drained",
         topic=Topic.ORDERS,

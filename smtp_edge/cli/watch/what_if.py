@@ -10,9 +10,10 @@ import click
 from router.class_ids import name_route, split_class_id
 from router.hop_ids import name_hop
 from smtp_edge.admin import messages as pb
-from smtp_edge.admin.wording import NO_HOST, list_unproven, name_node
+from smtp_edge.admin.client.forecast import Outlook, list_unproven, measure_left_mps
+from smtp_edge.admin.wording import NO_HOST, name_node
 from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.cli.shared.tables import printable, table
+from smtp_edge.cli.shared.tables import printable, table, wrap
 
 PER_S = "/s"
 ASSUMED = "A capacity is measured only while a smart host is full. Any other host is assumed to take all that it may."
@@ -50,6 +51,11 @@ class Slow(click.ParamType):  # type: ignore[type-arg]
         if not (separator and host) or not 0 <= number < float("inf"):
             self.fail(f"{value!r} is not HOST=FACTOR; write s1=0.5 for half the speed of s1", param, ctx)
         return host, number
+
+
+def show_verdict(outlook: Outlook) -> str:
+    """Format the statements of a forecast, each on a line."""
+    return wrap("\n".join(f"after: {printable(item.text)}" for item in outlook.list_statements()))
 
 
 def show_what_if(answer: pb.WhatIfResponse, *, is_load_given: bool = True) -> str:
@@ -129,7 +135,7 @@ def _show_quotas(column: str, part: pb.Forecast, period_s: float) -> list[str]:
 
 
 def _left_waiting(part: pb.Forecast) -> str:
-    waiting = part.offered_mps - part.delivered_mps
+    waiting = measure_left_mps(part)
     is_unsure = bool(list_unproven(part))
     if waiting < 0.05 and waiting <= max(0.001, 0.05 * part.offered_mps):
         return "not known" if is_unsure else "nothing"

@@ -45,12 +45,13 @@ CERTIFICATE_DAYS_CRITICAL = 7
 SUBJECTS_MAX = 20
 """Most findings of one cause. Further ones are combined under the subject `other`, which bounds the metrics."""
 EXIT_FAULTS = {
-    HopState.DOWN: (Cause.EXIT_DOWN, "is down"),
+    **{state: (Cause.EXIT_DOWN, f"is {state.words}") for state in HopState if state.is_fault},
     HopState.REFUSING: (Cause.EXIT_REFUSING, "refuses mail"),
     HopState.HANGING: (Cause.EXIT_HANGS, "does not answer in time"),
     HopState.DRAINING: (Cause.HOST_DRAINED, "is drained"),
     HopState.SET_ASIDE: (Cause.EXIT_SET_ASIDE, "is set aside"),
 }
+"""The cause and the words for each fault of an exit. One without a cause of its own counts as down."""
 HUNG_S = 35.0
 """A hang is critical only when mail has waited for this long. Healthy providers take up to 30 s for single replies."""
 PINNED_S = 10.0
@@ -111,10 +112,11 @@ TOGETHER_S = 0.2
 
 def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]:
     """Return the findings of one node, the worst first."""
-    facts = replace(facts, members=_mark_open_siblings(_fold_hidden(facts.members)))
+    facts = replace(facts, members=_mark_open_siblings(fold_hidden(facts.members)))
     facts = replace(facts, problems=[_name_closed_link(problem, facts) for problem in facts.problems])
     findings = [
         *_judge_node(facts),
+        *_judge_intake(facts),
         *_judge_stalls(facts),
         *(_describe_exit(host) for host in facts.hosts if host.state in EXIT_FAULTS and host.name != EVENTS_CLASS),
         *(finding for route in facts.routes for finding in _judge_route(route, facts, bounds)),
@@ -460,7 +462,7 @@ def _rate(value: float, warning: float | None, critical: float | None) -> Level:
 # -- the cluster -------------------------------------------------------------------------------------------------------
 
 
-def _fold_hidden(members: Sequence[Member]) -> list[Member]:
+def fold_hidden(members: Sequence[Member]) -> list[Member]:
     """Return the members without those that were lost with a node before them. That node then `hides` them."""
     absent_s = {member.name: member.since_s for member in members if member.state in AWAY}
     hidden = defaultdict[str, list[str]](list)
@@ -472,6 +474,19 @@ def _fold_hidden(members: Sequence[Member]) -> list[Member]:
         if not before:
             shown.append(member)
     return [replace(member, hides=hidden.get(member.name, ())) for member in shown]
+
+
+def _judge_intake(facts: HealthInputs) -> Iterator[Finding]:
+    """Yield the finding that this node is drained, and no other one accepts the mail of its clients."""
+    running = [member for member in facts.members if member.state not in AWAY]
+    others = [member for member in running if member.state is not MemberState.SELF]
+    is_any_open = not all(member.is_draining or member.is_overloaded for member in others)
+    if facts.drained_by is None or is_any_open:
+        return
+    drained = [member for member in running if member.is_draining or member.state is MemberState.SELF]
+    names = sorted({member.machine or member.name for member in drained}) or [facts.name]
+    text = f"no node accepts mail: {join_with_and(names)} {'is' if len(names) == 1 else 'are'} drained"
+    yield _build_finding(Cause.ALL_DRAINED, "cluster", text)
 
 
 def _mark_open_siblings(members: Sequence[Member]) -> list[Member]:

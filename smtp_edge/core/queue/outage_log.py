@@ -59,6 +59,8 @@ class Sight(NamedTuple):
     """The members that cannot tell this node of their successes. None stands for all."""
     waiting: int = 0
     """How many deliveries have no way out because of the fault."""
+    untested_before_s: float = 0.0
+    """How long before its first failure the subject was last known to work."""
 
 
 class Spell(msgspec.Struct, omit_defaults=True):
@@ -87,6 +89,8 @@ class Spell(msgspec.Struct, omit_defaults=True):
     waiting_max: int = 0
     pauses_s: tuple[float, ...] = ()
     """The start and the end of each interruption. Earlier releases have kept only their sum."""
+    untested_before_s: float = 0.0
+    """As in `Sight`, at `since_s`."""
 
     def add_pause(self, since_s: float, until_s: float) -> None:
         if until_s <= since_s:
@@ -181,6 +185,7 @@ class OutageLog:
         page = self.pages[self._number]
         now_s = max(now_s, page.until_s)
         self._extend(page, {*seen, *lapsed}, now_s)
+        self._count_mail(page, seen)
         has_changed = any(topic.kind != Kind.WATCHED for topic in seen.keys() ^ self.seen.keys())
         if now_s >= page.start_s + QUARTER_S:
             page = self._turn_page(now_s)
@@ -222,13 +227,24 @@ class OutageLog:
             if topic not in unended:
                 spell.has_ended = True
                 spell.recoveries += 1
+
+    def _count_mail(self, page: Page, seen: Collection[Topic]) -> None:
+        """Add the mail since the last look to the last slice, unless its provider was drained then.
+
+        Such mail was under way when the drain began, and is left out. If the drain has ended, the mail has left after
+        that, and is counted at the next look.
+        """
         for (route, provider), histogram in self._delays.items():
             before = self._counted.get((route, provider), [0] * BUCKETS)
-            if histogram.counts != before:
+            drain = Topic(f"host:{provider}", Kind.DRAIN)
+            was_drained = drain in self.seen
+            if histogram.counts == before or (was_drained and drain not in seen):
+                continue
+            self._counted[route, provider] = histogram.counts.copy()
+            if not was_drained:
                 new = {place: n - before[place] for place, n in enumerate(histogram.counts) if n != before[place]}
                 add_mail(page.mail, {route: {provider: new}})
                 add_mail(page.slices[-1].mail, {route: {provider: new}})
-                self._counted[route, provider] = histogram.counts.copy()
 
     def _note(self, page: Page, topic: Topic, sight: Sight) -> None:
         """Begin, resume or continue the spell of a topic at the end of a page."""
@@ -236,6 +252,7 @@ class OutageLog:
         since_s = page.until_s if topic in self.seen else round(page.until_s - min(sight.age_s, FLAP_S), 2)
         if spell is None or not (topic in self.seen or _may_resume(spell, since_s)):
             spell = Spell(topic.subject, topic.kind, since_s, page.until_s, routes=sight.routes)
+            spell.untested_before_s = 0.0 if topic in self.seen else round(sight.untested_before_s, 2)
             self._spells[topic] = spell
             page.spells.append(spell)
         elif spell.has_ended:

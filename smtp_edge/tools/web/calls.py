@@ -9,17 +9,28 @@ from __future__ import annotations
 import asyncio
 import enum
 import secrets
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from google.protobuf import json_format, message_factory
 from google.protobuf.message import Message
 
-from smtp_edge.admin.client.answers import will_learn
+from smtp_edge.admin.client.answers import Failure, NodeAnswer, list_named_values
 from smtp_edge.admin.client.connection import METHODS
+from smtp_edge.admin.client.host_orders import HostOrder, describe_missed, sort_receipts
 from smtp_edge.admin.client.node_client import NodeClient
 from smtp_edge.admin.client.sender_orders import TIMEOUT_S
 from smtp_edge.tools.web.live import LivePage
-from smtp_edge.tools.web.nodes import Json, Nodes, RequestError, check_answers, convert_message, parse_missing
+from smtp_edge.tools.web.nodes import (
+    Json,
+    Nodes,
+    RequestError,
+    check_answers,
+    convert_message,
+    list_missing,
+    parse_missing,
+)
 
 
 class Reach(enum.Enum):
@@ -29,7 +40,7 @@ class Reach(enum.Enum):
     """The node that the browser names."""
     ALL_NODES = enum.auto()
     CLUSTER = enum.auto()
-    """All nodes, with an order that absent ones learn later. Those that will are listed in the field `later`."""
+    """All nodes, with an order that absent ones learn later. The result names those that will, and those that won't."""
     ANY_NODE = enum.auto()
     """One node that answers. It tells the others, and lists those that it has not reached in the field `missing`."""
 
@@ -70,26 +81,32 @@ async def pass_call(live: LivePage, method: str, fields: Json, node: str, user: 
         chosen = await live.choose_node()
         answer = await nodes.ask_one(chosen, ask)
         return {"answers": {chosen: answer}, "missing": parse_missing(answer.get("missing", ()))}
-    answers = await nodes.ask(ask, [node] if listed.reach is Reach.NAMED_NODE else [])
-    if answers.absent and not answers.values:
-        raise RequestError(answers.absent[0])
-    return {"answers": answers.values, "missing": answers.missing}
+    return _convert_answers(await nodes.ask(ask, [node] if listed.reach is Reach.NAMED_NODE else []))
 
 
 async def _give_order(nodes: Nodes, method: str, fields: Json) -> Json:
-    """Give an order to the cluster, as `pass_call` describes."""
+    """Give an order about a smart host to the cluster, as `pass_call` describes."""
     request = _build_request(method, {"cluster": True, "command_id": secrets.token_hex(8), **fields})
     asked = await asyncio.to_thread(
         nodes.cluster.ask, lambda client: getattr(client, method)(request), with_stopped=True
     )
-    answers = check_answers(asked)
-    if answers.absent and not answers.values:
-        raise RequestError(answers.absent[0])
-    return {
-        "answers": {name: convert_message(value) for name, value in answers.values.items()},
-        "missing": answers.missing,
-        "later": [answer.node for answer in asked if will_learn(answer, asked)],
+    receipts = sort_receipts(check_answers(asked))
+    order = HostOrder("drain" if method == "DrainHost" else "undrain", fields.get("host", ""))
+    converted = [replace(answer, value=convert_message(answer.value)) if answer.value else answer for answer in asked]
+    return _convert_answers(converted) | {
+        "later": [answer.node for answer in receipts.later],
+        "missed": list_missing(receipts.missed),
+        "notes": describe_missed(receipts.missed, order),
     }
+
+
+def _convert_answers(answers: Sequence[NodeAnswer[Json]]) -> Json:
+    """Return the `answers` by name, and the `missing` nodes. Raises RequestError if all lack what a call names."""
+    values = dict(list_named_values(answers))
+    absent = [answer.reason for answer in answers if answer.failure is Failure.ABSENT]
+    if absent and not values:
+        raise RequestError(absent[0])
+    return {"answers": values, "missing": list_missing(answers)}
 
 
 def _build_request(method: str, fields: Json) -> Message:

@@ -9,7 +9,7 @@ from router.decision import HopState
 from smtp_edge.admin import outage_words
 from smtp_edge.admin.client.outages import DAY_S, HOST, LINK, OutageLogs, compute_availability, list_observed
 from smtp_edge.core.queue.outage_terms import Kind
-from smtp_edge.tools.web.nodes import Json
+from smtp_edge.tools.web.nodes import Json, convert_missing
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 WEEK_S = 7 * DAY_S
@@ -35,7 +35,7 @@ def convert_outages(merged: pb.ListOutagesResponse, *, with_mail: bool = False) 
             _convert_outage(outage) | (_convert_mail(outage, merged) if with_mail else {}) for outage in outages
         ],
         "omitted": merged.omitted,
-        "missing": [{"name": name, "reason": reason} for name, reason in sorted(merged.missing.items())],
+        "missing": convert_missing(dict(sorted(merged.missing.items()))),
     }
 
 

@@ -7,15 +7,15 @@ import time
 
 import structlog
 
+from smtp_edge.admin.client.answers import UnreachableError
 from smtp_edge.admin.client.outages import DAY_S, gather_sightings, merge_sightings
+from smtp_edge.admin.client.rates import Rates, read_counters
+from smtp_edge.admin.client.sample import Sample, read_sample
 from smtp_edge.tools.web.advice import explain_cause
 from smtp_edge.tools.web.graph import build_graph, list_routes
 from smtp_edge.tools.web.history import convert_outages
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
 from smtp_edge.tools.web.page_data import build_page
-from smtp_edge.tools.web.rates import Key, Rates
-from smtp_edge.tools.web.sample import Sample, read_sample
-from smtpmesh.admin.v1 import admin_pb2 as pb
 
 log = structlog.get_logger()
 
@@ -64,8 +64,8 @@ class LivePage:
     async def _poll_state(self) -> None:
         while True:
             try:
-                self._take(await read_sample(self.nodes))
-            except RequestError as error:
+                self._take(await asyncio.to_thread(read_sample, self.nodes.cluster))
+            except UnreachableError as error:
                 self.page = {**self.page, "error": str(error)}
             except Exception:  # open pages must not go on showing the last state as current
                 # Event web.poll_failed: The console could not process the nodes' answers.
@@ -101,19 +101,12 @@ class LivePage:
 
     def _take(self, sample: Sample) -> None:
         """Replace `page` by the state in a new sample."""
-        counts = {name: _read_counters(name, answers.status) for name, answers in sample.relays.items()}
+        counts = {name: read_counters(name, answers.status) for name, answers in sample.relays.items()}
         self._rates.record(sample.at, counts)
-        page = build_page(sample, self._rates.read())
+        page = build_page(sample, self._rates.read(), self._rates.unmeasured)
         for finding in page["findings"]:
             finding["help"] = explain_cause(finding["cause"])
         stopped = {route for finding in sample.findings for route in finding.routes}
         routes = list_routes(page["classes"], stopped, sample.relays.values())
         self._sample = sample
         self.page = {**page, **self._outages, "routes": routes, "error": ""}
-
-
-def _read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:
-    """Return the counters in a node's response to GetStatus."""
-    counters = {Key(relay, item.class_id, item.hop, item.outcome): item.count for item in status.attempts}
-    counters[Key.for_received(relay)] = status.accepted
-    return counters

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Generic
+from typing import Any
 
 from google.protobuf.message import Message
 
-from smtp_edge.admin.client.answers import Failure, NodeAnswer, T
+from smtp_edge.admin.client.answers import Failure, NodeAnswer, T, describe_missing
 from smtp_edge.admin.client.cluster import Ask, Cluster
 
 Json = dict[str, Any]
@@ -17,18 +16,6 @@ Json = dict[str, Any]
 
 class RequestError(Exception):
     """What the browser asked for cannot be done. The exception's text tells the operator why."""
-
-
-@dataclass(frozen=True, slots=True)
-class Answers(Generic[T]):
-    """The answers of several nodes to one question."""
-
-    values: dict[str, T]
-    """The answer of each node that gave one, by the node's name."""
-    missing: list[Json]
-    """The `name` of each node that failed, with the `reason`. A node that merely lacks a message has not failed."""
-    absent: list[str]
-    """What the nodes said that lack the requested item, such as a message or a smart host."""
 
 
 class Nodes:
@@ -41,7 +28,7 @@ class Nodes:
         """Return the same nodes, which record changes under the name of a user of the console."""
         return Nodes(self.cluster.act_for(user))
 
-    async def ask(self, ask: Ask[T], names: Sequence[str] = ()) -> Answers[T]:
+    async def ask(self, ask: Ask[T], names: Sequence[str] = ()) -> Sequence[NodeAnswer[T]]:
         """Call `ask` for each named node, or for all nodes if none is named.
 
         Raises RequestError if the request is not valid.
@@ -58,25 +45,22 @@ class Nodes:
         return answer.value
 
 
-def check_answers(answers: Sequence[NodeAnswer[T]]) -> Answers[T]:
-    """Sort the answers. Raises RequestError if no node answered and one refused, since the request is then invalid."""
+def check_answers(answers: Sequence[NodeAnswer[T]]) -> Sequence[NodeAnswer[T]]:
+    """Return the answers. Raises RequestError if no node answered and one refused the request as invalid."""
     refusal = next((answer.reason for answer in answers if answer.failure is Failure.REFUSED), None)
     if refusal is not None and all(answer.failure is not None for answer in answers):
         raise RequestError(refusal)
-    return sort_answers(answers)
+    return answers
 
 
-def sort_answers(answers: Iterable[NodeAnswer[T]]) -> Answers[T]:
-    """Separate the nodes that answered from those that are missing."""
-    result: Answers[T] = Answers({}, [], [])
-    for answer in answers:
-        if answer.value is not None:
-            result.values[answer.node] = answer.value
-        elif answer.failure is Failure.ABSENT:
-            result.absent.append(answer.reason)
-        else:
-            result.missing.append({"name": answer.node, "reason": answer.reason})
-    return result
+def list_missing(answers: Iterable[NodeAnswer[object]]) -> list[Json]:
+    """Return the nodes that have failed. One that merely lacks a message has not."""
+    return convert_missing(describe_missing(answers))
+
+
+def convert_missing(reasons: Mapping[str, str]) -> list[Json]:
+    """Convert the reason for each missing node, which is given by name."""
+    return [{"name": name, "reason": reason} for name, reason in reasons.items()]
 
 
 def parse_missing(lines: Iterable[str]) -> list[Json]:

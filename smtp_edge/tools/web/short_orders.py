@@ -39,12 +39,13 @@ class SenderOrder(msgspec.Struct):
     reason: str = ""
 
     async def give(self, call: MakeCall) -> Json:
-        """Return the sender's `name`, the number of changed `deliveries`, and the `missing` nodes."""
+        """Return the sender's `name`, how many `deliveries` were changed or are `still_held`, and `missing` nodes."""
         fields = {"name": self.name, "reason": self.reason, "dry_run": self.dry_run}
         result = await call(SENDER_CALLS[self.order], fields, "")
         answers = list(result["answers"].values())
         return {
             "name": self.name if self.order == "release" else answers[0]["name"],
             "deliveries": sum(answer["deliveries"] for answer in answers),
+            "still_held": sum(answer.get("still_held", 0) for answer in answers),
             "missing": result["missing"],
         }

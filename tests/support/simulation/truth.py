@@ -359,7 +359,7 @@ class _Watch:
         elif (
             finding.level
             and all(it.kind in ORDERS for it in begun)
-            and not (finding.waiting or finding.cause in OF_COPIES)
+            and not (finding.waiting or finding.cause in (*OF_COPIES, Cause.ALL_DRAINED))
         ):
             self._break("level", f"{text}, although it is only an order")
         return causes
@@ -376,6 +376,8 @@ class _Watch:
             return [it for it in faults if it.kind in OF_HOSTS and it.reply]
         if finding.cause in OF_COPIES and self._plan.copies > 1:
             return [it for it in faults if it.kind in AWAY | OF_DISKS | {Kind.DRAIN, Kind.PEER_BLOCKED}]
+        if finding.cause == Cause.ALL_DRAINED:
+            return [it for it in faults if it.kind is Kind.DRAIN and it.relay == relay]
         if finding.cause == Cause.STATE_FILE:
             return [it for it in faults if it.kind in OF_DISKS and it.relay == relay]
         if finding.cause == Cause.DRAINS_DIFFER and any(it.kind in UNWELL | AWAY for it in faults):

@@ -4068,6 +4068,7 @@ class Outage(_message.Message):
     STOPPED_UNIX_S_FIELD_NUMBER: _builtins.int
     WAITING_MAX_FIELD_NUMBER: _builtins.int
     PARTS_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTESTED_BEFORE_S_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     """host:NAME or node:NAME; empty for the kind unobserved"""
     kind: _builtins.str
@@ -4088,6 +4089,8 @@ class Outage(_message.Message):
     """no mail tried the provider for this long before the end, so it may have recovered earlier"""
     waiting_max: _builtins.int
     """the sum of the most deliveries that waited so at each node"""
+    untested_before_s: _builtins.float
+    """nothing tried the provider for this long before the start, so it may have failed earlier"""
     @_builtins.property
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]:
         """in the order in which they first appeared"""
@@ -4140,10 +4143,11 @@ class Outage(_message.Message):
         stopped_unix_s: _abc.Iterable[_builtins.float] | None = ...,
         waiting_max: _builtins.int = ...,
         parts_unix_s: _abc.Iterable[_builtins.float] | None = ...,
+        untested_before_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "parts_unix_s", b"parts_unix_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["afterwards", b"afterwards", "began_earlier", b"began_earlier", "ended", b"ended", "faults", b"faults", "kind", b"kind", "meanwhile", b"meanwhile", "ongoing", b"ongoing", "out_s", b"out_s", "parts_unix_s", b"parts_unix_s", "routes", b"routes", "seen_by", b"seen_by", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "times", b"times", "unaffected", b"unaffected", "untested_before_s", b"untested_before_s", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4300,6 +4304,7 @@ class Sighting(_message.Message):
     STOPPED_UNIX_S_FIELD_NUMBER: _builtins.int
     WAITING_MAX_FIELD_NUMBER: _builtins.int
     PAUSES_UNIX_S_FIELD_NUMBER: _builtins.int
+    UNTESTED_BEFORE_S_FIELD_NUMBER: _builtins.int
     subject: _builtins.str
     kind: _builtins.str
     """watched, or as in Outage"""
@@ -4317,6 +4322,8 @@ class Sighting(_message.Message):
     is_compared: _builtins.bool
     """the other nodes were asked for their successes"""
     waiting_max: _builtins.int
+    untested_before_s: _builtins.float
+    """as in Outage"""
     @_builtins.property
     def faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fault]: ...
     @_builtins.property
@@ -4351,10 +4358,11 @@ class Sighting(_message.Message):
         stopped_unix_s: _abc.Iterable[_builtins.float] | None = ...,
         waiting_max: _builtins.int = ...,
         pauses_unix_s: _abc.Iterable[_builtins.float] | None = ...,
+        untested_before_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "is_compared", b"is_compared", "kind", b"kind", "ongoing", b"ongoing", "own_since_unix_s", b"own_since_unix_s", "paused_s", b"paused_s", "pauses_unix_s", b"pauses_unix_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "unheard", b"unheard", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "faults", b"faults", "is_compared", b"is_compared", "kind", b"kind", "ongoing", b"ongoing", "own_since_unix_s", b"own_since_unix_s", "paused_s", b"paused_s", "pauses_unix_s", b"pauses_unix_s", "recoveries", b"recoveries", "routes", b"routes", "since_unix_s", b"since_unix_s", "stopped_unix_s", b"stopped_unix_s", "subject", b"subject", "unheard", b"unheard", "untested_before_s", b"untested_before_s", "untested_s", b"untested_s", "until_unix_s", b"until_unix_s", "waiting_max", b"waiting_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

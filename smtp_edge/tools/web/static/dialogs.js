@@ -21,6 +21,8 @@ const SENDER_EFFECTS = {
   resume: "The stop ends, so mail that arrives before you confirm is released too.",
 };
 
+const FORECAST_TONES = { critical: "bad", unknown: "info", note: "good" };
+
 const deliveries = value => count(value, "delivery", "deliveries");
 
 /**
@@ -99,20 +101,18 @@ export function drainButton(kind, item, isDraining) {
 /** Drain a relay or a smart host after a forecast, or bring it back into use. `kind` is "relay" or "host". */
 function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining) {
   const act = async () => {
-    const { answers, missing: absent, later = [] } = kind === "relay"
+    const { answers, missing, missed = missing, later = [], notes = [] } = kind === "relay"
       ? await call(isDraining ? "UndrainNode" : "DrainNode", {}, name)
       : await call(isDraining ? "UndrainHost" : "DrainHost", { host: name });
     const done = Object.keys(answers);
-    const missing = absent.filter(node => !later.includes(node.name));
     return {
-      question: !done.length ? "No node confirmed the order" : missing.length ? "Only some nodes were changed"
+      question: !done.length ? "No node confirmed the order" : missed.length ? "Only some nodes were changed"
         : isDraining ? `${name} may get mail again` : `${name} is draining`,
       content: [
         kind === "host" && done.length > 0 && h("p", `Done on ${names(done)}.`),
         later.length > 0 && h("p", `Not reached, and told by the other nodes when they reach it: ${names(later)}.`),
-        showMissing(`These nodes did not confirm the order, and may ${isDraining ? "not" : "still"} use ${name}.`,
-          missing),
-        missing.length > 0 && h("p", "They do not learn the order later. Give it again when they answer."),
+        showMissing("These nodes did not confirm the order.", missed),
+        showNotes({ notes: notes.map(sentence) }),
       ],
     };
   };
@@ -126,7 +126,7 @@ function changeDrain(kind, { name, is_set_aside: isSetAside }, isDraining) {
     : "The nodes send it no new mail, also those that return or join later. Transactions under way are completed.";
   ask("Computing a forecast …", async () => {
     const forecast = await get("forecast", { down: kind === "host" ? `host:${name}` : name }).then(
-      ({ classes }) => showForecast(classes),
+      showForecast,
       error => notice("warn", `There is no forecast: ${error.message}`));
     return { question: `Drain ${name}?`, content: [h("p", effect), forecast], verb: "Drain", act };
   });
@@ -196,20 +196,14 @@ export function showMissing(consequence, missing) {
     missing.map(node => h("div", h("b", node.name), `: ${node.reason}`)));
 }
 
-function showForecast(classes) {
-  const rows = classes.flatMap(forecast => forecast.exits.map(exit => ({ ...exit, route: forecast.class })));
-  const stuck = classes.reduce((sum, forecast) => sum + forecast.piles_up_mps, 0);
-  const unproven = [...new Set(classes.flatMap(forecast => forecast.unproven))];
-  if (!rows.length) return h("p.dim", "No mail is moving now, so there is no forecast.");
+function showForecast({ exits, statements }) {
   return [
-    table(rows, row => `${row.route} ${row.name}`, [
+    table(exits, row => `${row.route} ${row.name}`, [
       ["Provider", row => row.name],
       ["Route", row => nameRoute(row.route)],
       ["Now", row => `${number(row.now_mps)}/s`, "number"],
       ["After", row => `${number(row.then_mps)}/s`, "number"],
-    ]),
-    stuck > 0 ? notice("bad", `About ${number(stuck)} messages a second would have to wait.`)
-      : unproven.length > 0 ? notice("info", `It is not measured whether ${names(unproven)} can take that much.`)
-      : notice("good", "The rest of the cluster can carry the current mail."),
+    ], "Clients submit too little mail now for a forecast of rates."),
+    statements.map(({ level, text }) => notice(FORECAST_TONES[level], `${sentence(text)}.`)),
   ];
 }

@@ -72,7 +72,8 @@ function showGroup(group, effects) {
   const key = `${cause} ${subject}`;
   const links = new Map(group.flatMap(finding => finding.links).map(it => [it.text, link(it.text, it.view, it.query)]));
   if (level === "note") {
-    const text = group.map(finding => finding.reason).join("; ");
+    const [{ reporters }] = group;
+    const text = `${reporters && `${reporters}: `}${group.map(finding => finding.reason).join("; ")}`;
     return h("div.notice.note.info", { key, title: text },
       badge(level, "info"), h("span", prose(text)), [...links.values()]);
   }

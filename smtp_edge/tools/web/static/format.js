@@ -5,6 +5,12 @@ export const number = value => value.toLocaleString("en", { maximumFractionDigit
 
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
 
+/** Format a sum over nodes. If it `lacks` some, it is only a lower bound. */
+export function figure({ value, lacks }, unit = "") {
+  if (!lacks.length) return `${number(value)}${unit}`;
+  return value ? `at least ${number(value)}${unit}` : "unknown";
+}
+
 export const percent = share => `${number(100 * share)}%`;
 
 /** Format an availability or a reliability. */

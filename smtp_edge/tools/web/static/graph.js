@@ -4,7 +4,9 @@
 
 import { address, go, redraw } from "./api.js";
 import { h } from "./dom.js";
-import { count, duration, explainNoScore, latency, nameRoute, names, number, score, sentence } from "./format.js";
+import {
+  count, duration, explainNoScore, figure, latency, nameRoute, names, number, score, sentence,
+} from "./format.js";
 import { badge, button, card, detail, empty, facts } from "./widgets.js";
 import "./wires.js";
 
@@ -15,7 +17,7 @@ const DETOURS_MAX = 4;
 
 const idOf = link => `${link.from} ${link.hop}`;
 const lookOf = link => (link.is_stale ? "stale-link" : link.fault ? `failed ${link.tone}`
-  : link.mps ? "flow" : link.is_path ? "next" : "idle");
+  : link.by_gossip ? "unmeasured" : link.mps ? "flow" : link.is_path ? "next" : "idle");
 
 export function showGraph(cluster, graph, query, memory) {
   const chosen = query.route ?? graph?.route ?? cluster.routes[0];
@@ -30,7 +32,7 @@ export function showGraph(cluster, graph, query, memory) {
 
 function showContent(relays, graph, memory) {
   const isDense = relays.length > FEW_NODES;
-  const isNotable = link => !link.is_stale && (link.is_path || link.tone);
+  const isNotable = link => !link.is_stale && (link.is_path || link.tone || (link.by_gossip && !link.to_relay));
   const links = graph.links.filter(link =>
     !isDense || memory.showsAll || isNotable(link) || link.from === memory.node || idOf(link) === memory.link);
   const selected = links.find(link => idOf(link) === memory.link);
@@ -48,7 +50,7 @@ function showContent(relays, graph, memory) {
         relays.map(relay => showMember(relay, graph.waiting[relay.name] ?? 0, byNode.get(relay.name) ?? [], memory))),
       h("div.tiers", graph.tiers.map((tier, index) => showTier(tier, index, links)))),
     h("div.panel", selected && showPanel(selected, graph, memory)),
-    showLegend(isDense, graph.links.length - links.length, memory));
+    showLegend(isDense, graph.links.length - links.length, links, memory));
 }
 
 function toggle(memory, key, value) {
@@ -101,7 +103,7 @@ function showMember({ name, status, clients_mps: mps }, waiting, links, memory) 
 function showLabel(link, memory) {
   const scores = explainNoScore(link) || `${score(link.availability)} · ${score(link.reliability)}`;
   const words = link.fault || (link.is_stale ? "no news" : ["standby", "late"].includes(link.state) && link.state);
-  const rate = link.mps > 0 ? `${number(link.mps)}/s` : "";
+  const rate = lookOf(link) === "unmeasured" ? "?/s" : link.mps > 0 ? `${number(link.mps)}/s` : "";
   return button(
     [h("b", link.to_relay && "to ", link.to), h("span.rate", rate), h("span.scores", { class: !words && link.tone }, words || scores)],
     () => toggle(memory, "link", idOf(link)),
@@ -116,8 +118,8 @@ function showTier({ cost, providers }, index, links) {
     h("span", h("b", `Tier ${index + 1}`), h("span", cost >= 100 ? "backup" : `cost ${cost}`)),
     providers.map(({ hop, name, direct, mps, status }) => h("a.box",
       { key: hop, "data-end": hop, href: address("provider", { name: direct ? "mx" : name }),
-        class: status.tone !== "good" ? status.tone : mps > 0 && "info" },
-      h("b", name), mps > 0 && h("span", `${number(mps)}/s`), h("span.note", status.text))));
+        class: status.tone !== "good" ? status.tone : mps.value > 0 && "info" },
+      h("b", name), mps.value > 0 && h("span", figure(mps, "/s")), h("span.note", status.text))));
 }
 
 function showPanel(link, graph, memory) {
@@ -139,11 +141,11 @@ function showPanel(link, graph, memory) {
     ]));
 }
 
-function showLegend(isDense, hiddenCount, memory) {
+function showLegend(isDense, hiddenCount, links, memory) {
   const key = (text, look) => h("span.key", { class: look }, text);
   return h("div.legend",
     key("carries mail", "flow"), key("would get the next mail", "next"), key("idle", "idle"),
-    key("takes no mail", "failed bad"),
+    key("takes no mail", "failed bad"), links.some(link => link.by_gossip) && key("rate unknown", "unmeasured"),
     isDense && button(memory.showsAll ? "Hide idle links" : `Show ${count(hiddenCount, "idle link")}`,
       () => toggle(memory, "showsAll", true)));
 }

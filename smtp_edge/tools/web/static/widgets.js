@@ -51,10 +51,13 @@ export const notice = (tone, ...content) => h("div.notice", { class: tone }, con
 export const prose = text =>
   text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? h("code", part) : part));
 
-/** Show a recipient as a link to its message, with the sender below. The sender "-" means refused before MAIL. */
-export function envelope(id, { sender, recipients: list, recipient_count: total }) {
+/**
+ * Show a recipient as a link to its message, with the sender below. The sender "-" means refused before MAIL.
+ * `search` has the words by which the message was found.
+ */
+export function envelope(id, { sender, recipients: list, recipient_count: total }, search = {}) {
   const to = list.length ? [list[0], total > 1 && h("span.dim", ` and ${number(total - 1)} more`)] : "(no recipient)";
-  return [link(to, "message", { id }), detail(sender !== "-" && `from ${sender || "<>"}`)];
+  return [link(to, "message", { id, ...search }), detail(sender !== "-" && `from ${sender || "<>"}`)];
 }
 
 /** Show a titled box. `aside` goes to the right of the title. */

@@ -260,6 +260,8 @@ def test_a_link_keeps_every_score_in_the_units_of_its_name() -> None:
         "samples": 5,
         "cost": 4,
         "classes": ["default", "other"],
+        "condition": "half-open",
+        "usual_condition": "half-open",
         "age_s": 19.5,
         "tags": ["eu", "x"],
         "tls": "verified",

@@ -16,6 +16,7 @@ from structlog.testing import capture_logs
 
 from gossip.status import MemberState
 from router.decision import HopState
+from smtp_edge.admin.client import sample as console
 from smtp_edge.admin.client.answers import Entry, Failure, NodeAnswer
 from smtp_edge.admin.client.cluster import Cluster
 from smtp_edge.admin.client.health import NodeState, merge_answers
@@ -26,8 +27,6 @@ from smtp_edge.base.monitoring.findings import DNS_SUBJECT, Finding
 from smtp_edge.cli import cli
 from smtp_edge.control.health.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
 from smtp_edge.control.health.judge import judge
-from smtp_edge.tools.web import sample as console
-from smtp_edge.tools.web.nodes import Nodes
 from smtp_edge.tools.web.page_data import build_page
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.repository.monitoring_files import MONITORING, PROMTOOL, ROOT
@@ -112,7 +111,7 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("one-copy", NODE, "warning"), {"missing_copies": "no copy"}),
     (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True}),
     (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True, "missing_copies": "no copy"}),
-    (("draining", NODE, "note"), {"drained_by": "sue"}),
+    (("draining", NODE, "note"), three() | {"drained_by": "sue"}),
     (("host-drained", "out", "note"), route(DRAINED) | {"hosts": [DRAINED]}),
     (("host-drained", "out", "critical"), route(DRAINED, waiting=1) | {"hosts": [DRAINED]}),
     (("pinned", "default", "note"), route(WORKS) | {"pins": {"default": "spare"}}),
@@ -147,7 +146,7 @@ def test_every_cause_is_the_same_in_health_status_the_console_the_metrics_and_th
             served.view.findings._known.clear()
             with capture_logs() as lines:
                 result, status = ask(served, "health", "--json"), ask(served, "status").stdout
-                page, metrics = build_page(served.run(console.read_sample(Nodes(cluster))), {}), scrape(served)
+                page, metrics = build_page(console.read_sample(cluster), {}), scrape(served)
             health = json.loads(result.stdout)
             labelled = re.findall(r'smtpmesh_finding\{cause="(.*)",level="(.*)",subject="(.*)"\} 1', metrics)
             views = {

@@ -6,10 +6,10 @@ import pytest
 
 from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.health import NodeState
+from smtp_edge.admin.client.sample import Sample
 from smtp_edge.admin.metrics.sample import read_sample
 from smtp_edge.simulation import HostReply
 from smtp_edge.tools.web.page_data import build_page
-from smtp_edge.tools.web.sample import Sample
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.long_form import for_release
 

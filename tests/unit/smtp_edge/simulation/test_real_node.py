@@ -131,7 +131,10 @@ def test_a_drain_is_on_the_disk_of_its_relay(mesh: Mesh) -> None:
     declare(mesh, "a")
     mesh.drain("a", at=0)
     mesh.restart("a", at=1)
-    assert read_health(mesh.run(2)) == [(0, "a", "draining, by simulation")]
+    assert read_health(mesh.run(2)) == [
+        (2, "a", "no node accepts mail: a is drained"),
+        (0, "a", "draining, by simulation"),
+    ]
     mesh.destroy("a")
     mesh.restart("a")
     assert read_health(mesh.run(1)) == []

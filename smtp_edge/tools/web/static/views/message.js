@@ -8,7 +8,7 @@ import { showPreview } from "../preview.js";
 import {
   button, card, deliveryBadge, detail, empty, facts, link, moment, notice, prose, table, toneOf,
 } from "../widgets.js";
-import { describePath, lastWords, showOutcome, showStatus } from "./search.js";
+import { describeOthers, describePath, lastWords, showOutcome, showStatus } from "./search.js";
 
 export const title = "Message";
 export const refreshSeconds = () => 4;
@@ -40,17 +40,23 @@ export function show({ cluster, query, data, memory }) {
   ];
 }
 
+/** Name the first recipients of a list, and count the rest. */
+function listRecipients({ recipients, recipient_count: total }, most = Infinity) {
+  const shown = recipients.slice(0, most);
+  return shown.join(", ") + (total > shown.length ? ` and ${count(total - shown.length, "other")}` : "");
+}
+
 function showEnvelope(cluster, message) {
-  const { first } = message;
+  const { first, lead } = message;
   const stop = !cluster.read_only && first.sender.includes("@") &&
     button("Stop this sender", () => changeSender("stop", first.sender));
-  const others = first.recipient_count - first.recipients.length;
-  return card(first.subject || "Envelope", [showStatus(message), message.mixed && " for some recipients ", stop], facts([
+  const whose = message.others.length > 0 && ` for ${listRecipients(lead, 1)}; ${describeOthers(message)} `;
+  return card(first.subject || "Envelope", [showStatus(message), whose, stop], facts([
     ["From", first.sender !== "-" && link(first.sender || "<>", "search", { from: first.sender || "<>" })],
-    ["To", first.recipients.join(", ") + (others > 0 ? ` and ${count(others, "other")}` : "")],
+    ["To", listRecipients(first)],
     ["Received", moment(first.received_at)],
-    ["Doubt", message.status === "delivered" && message.outcome.may_be_lost &&
-      `${message.outcome.next_hop} accepted it at a time when it lost canaries`],
+    ["Doubt", lead.status === "delivered" && lead.may_be_lost &&
+      `${lead.next_hop} accepted it at a time when it lost canaries`],
     ["Client", first.client],
     ["Size", first.size_bytes > 0 && size(first.size_bytes)],
     ["Queue id", message.status !== "refused" && h("code", message.id)],
@@ -93,12 +99,10 @@ function showContent(why, memory) {
 }
 
 /** List what has become of each group of recipients, unless they all had one fate. */
-function showOutcomes({ records }) {
-  const rows = records.flatMap(record => record.outcomes.map(
-    (outcome, index) => ({ ...outcome, key: `${record.node_name} ${record.queue_id} ${index}` })));
-  const ends = rows.filter(row => row.status !== "passed");
-  return ends.length > 1 && card("Recipients", "", table(ends, row => row.key, [
-    ["To", row => row.recipients.join(", "), "text"],
+function showOutcomes({ id, fates, omitted }) {
+  const rest = omitted > 0 && [`Not shown: ${count(omitted, "other recipient")}. `, link("Show all", "message", { id })];
+  return (fates.length > 1 || rest) && card("Recipients", rest, table(fates, row => String(fates.indexOf(row)), [
+    ["To", row => listRecipients(row), "text"],
     ["Status", showOutcome, "tight"],
     ["Node", row => row.node_name],
     ["Last reply", row => h("span.reply", lastWords(row)), "text"],

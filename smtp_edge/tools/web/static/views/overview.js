@@ -3,7 +3,7 @@
 import { address, get } from "../api.js";
 import { dayChart, dayLegend, hasMail } from "../drawings.js";
 import { h } from "../dom.js";
-import { duration, names, number } from "../format.js";
+import { duration, figure, names, number } from "../format.js";
 import { showGraph } from "../graph.js";
 import { showSandbox } from "../sandbox.js";
 import { card, empty, link, moment, tile } from "../widgets.js";
@@ -28,7 +28,7 @@ async function loadDay() {
 }
 
 export function show({ cluster, query, data, memory }) {
-  const isBusy = cluster.totals.clients_mps + cluster.totals.delivered_mps + cluster.totals.failed_mps > 0;
+  const isBusy = ["clients_mps", "delivered_mps", "failed_mps"].some(rate => cluster.totals[rate].value > 0);
   return [
     showTotals(cluster),
     showSandbox(),
@@ -43,16 +43,21 @@ export function show({ cluster, query, data, memory }) {
 
 const showLack = missing => missing?.length > 0 && `The records of ${names(missing.map(it => it.name))} are missing.`;
 
-function showTotals({ totals }) {
+function showTotals({ totals, exits }) {
+  const { failed_mps: failed } = totals;
+  const failures = failed.lacks.length && !failed.value
+    ? `no rates of ${names(failed.lacks)}` : `${figure(failed)} failed attempts/s`;
+  const lost = exits.filter(exit => !exit.relays.length).map(exit => exit.name);
   const oldest = totals.waiting ? `the oldest for ${duration(totals.oldest_s)}` : "nothing waits";
   return h("div.tiles",
-    tile("Accepted", `${number(totals.clients_mps)}/s`, "from clients"),
-    tile("Delivered", `${number(totals.delivered_mps)}/s`, `${number(totals.failed_mps)} failed attempts/s`),
+    tile("Accepted", figure(totals.clients_mps, "/s"), "from clients"),
+    tile("Delivered", figure(totals.delivered_mps, "/s"), failures),
     tile("Waiting", number(totals.waiting), oldest, address("queue", { state: "waiting" })),
-    tile("Held", number(totals.held), "until released", address("queue", { state: "held" })),
+    tile("Held", figure(totals.held), "until released", address("queue", { state: "held" })),
     tile("Nodes", `${totals.relays_in_use} of ${totals.relays}`, "accept mail", address("nodes")),
     totals.hosts > 0 &&
-      tile("Providers", `${totals.hosts_in_use} of ${totals.hosts}`, "can take mail", address("providers")));
+      tile("Providers", `${totals.hosts_in_use} of ${totals.hosts}`,
+        lost.length ? `can take mail; no node reaches ${names(lost)}` : "can take mail", address("providers")));
 }
 
 function showEvents(events) {

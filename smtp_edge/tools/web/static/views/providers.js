@@ -1,7 +1,7 @@
 // All providers side by side. Each name leads to the provider's page.
 
 import { getAll } from "../api.js";
-import { number } from "../format.js";
+import { figure, number } from "../format.js";
 import { card, detail, meter, providerLink, showStatus, table } from "../widgets.js";
 import { AVAILABILITY_NOTE, showAvailability } from "./outages.js";
 
@@ -10,6 +10,8 @@ export const refreshSeconds = () => 30;
 export const load = () => getAll({ outages: { range: "hour" }, day: {} });
 
 export const nameOf = exit => (exit.direct ? "mx" : exit.name);
+
+export const showRate = exit => (exit ? figure(exit.mps, "/s") : "0/s");
 
 /** Collect what is known of a provider. One that was removed from the configuration has only a history. */
 export function describeProvider(name, cluster, data) {
@@ -33,7 +35,7 @@ export function show({ cluster, data }) {
   return card("All providers", AVAILABILITY_NOTE, table([...names].map(name => describeProvider(name, cluster, data)), row => row.name, [
     ["Provider", row => providerLink(row.name), "name"],
     ["State", showStatus, "text"],
-    ["Now", row => `${number(row.exit?.mps ?? 0)}/s`, "number"],
+    ["Now", row => showRate(row.exit), "number"],
     data && ["Recipients in 24 hours", delivered],
     data && ["Available, last day", row => showAvailability(row.availability?.day)],
     data && ["Available, last week", row => showAvailability(row.availability?.week)],

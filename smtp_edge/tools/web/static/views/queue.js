@@ -3,7 +3,7 @@
 import { address, get, go, redraw, refresh } from "../api.js";
 import { QUEUE_ACTIONS, changeQueue } from "../dialogs.js";
 import { h } from "../dom.js";
-import { count, duration, nameRoute, number, secondsUntil, sentence } from "../format.js";
+import { count, duration, figure, nameRoute, number, secondsUntil, sentence } from "../format.js";
 import {
   button, card, choiceField, deliveryBadge, detail, envelope, filters, link, meter, notice, readForm, table, tabs,
   textField,
@@ -35,7 +35,7 @@ function showList({ cluster, query, data, memory }) {
   const isFiltered = Object.keys(filter).length > 0;
   memory.picks ??= new Map();
   const choices = values => [["", "Any"], ...values.map(value => [value, nameRoute(value)])];
-  const totals = `${number(cluster.totals.waiting)} waiting and ${number(cluster.totals.held)} held in the cluster`;
+  const totals = `${number(cluster.totals.waiting)} waiting and ${figure(cluster.totals.held)} held in the cluster`;
   return [
     h("div", { oninput: event => noteTyping(memory, event.target.form) }, filters("queue", "Filter",
       textField(query, "from", "Sender", "address or domain", "wide"),

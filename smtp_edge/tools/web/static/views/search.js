@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { h } from "../dom.js";
-import { duration, latency, time } from "../format.js";
+import { duration, latency, number, time } from "../format.js";
 import {
   badge, card, choiceField, detail, envelope, filters, link, moment, table, textField, toneOf,
 } from "../widgets.js";
@@ -34,11 +34,11 @@ export function show({ query, data }) {
       choiceField(query, "failed", "Attempt", [["", "Any"], ["yes", "Failed"]])),
     data && card(Object.keys(firstPage).length ? "Matching mail" : "Newest mail", describeReach(data),
       table(data.messages, message => message.id, [
-        ["To", message => envelope(message.id, message.first), "address"],
+        ["To", message => showRecipient(message, query), "address"],
         data.keeps_subjects && ["Subject", message => message.first.subject, "text"],
-        ["Status", message => [showStatus(message), detail(message.mixed && "for some recipients")], "tight"],
-        ["Path", message => [describePath(message), detail(lastWords(message.outcome))], "text"],
-        ["Delay", message => showDelay(message.outcome?.delay_s), "number"],
+        ["Status", message => [showStatus(message), detail(describeOthers(message))], "tight"],
+        ["Path", message => [describePath(message), detail(lastWords(message.lead))], "text"],
+        ["Delay", message => showDelay(message.lead.delay_s), "number"],
         ["Received", message => moment(message.first.received_at), "number"],
       ], describeNothing(query, data)),
       (before || data.before) && h("footer", before && link("Newest", "search", firstPage),
@@ -48,14 +48,22 @@ export function show({ query, data }) {
 
 const showDelay = seconds => (seconds ? (seconds < 90 ? latency : duration)(seconds) : "");
 
-/** Show the status of a message. One that has only been "passed" is at a relay that has not told its end. */
-export function showStatus({ status, outcome }) {
-  if (status !== "passed") return showOutcome(outcome ?? { status });
-  return badge(`${/^(taken over|exported)/.exec(outcome.reply)?.[0] ?? "passed on"}, end unknown`, "warn");
+/** Show the recipient whose fate leads. The address of an alias stays, because it is what people have written to. */
+function showRecipient({ id, first, fates, lead }, { q, to }) {
+  const isExpanded = fates.some(fate => fate.status === "expanded");
+  const recipients = isExpanded || !lead.recipients.length ? first.recipients : lead.recipients;
+  return envelope(id, { ...first, recipients }, { q, to });
 }
 
-/** Show what has become of some recipients, and any reason to doubt it. */
-export function showOutcome({ status, unverified, may_be_lost: mayBeLost }) {
+export const showStatus = ({ lead }) => showOutcome(lead);
+
+/** Say what has become of the recipients whose status is not the leading one. */
+export const describeOthers = ({ others }) =>
+  others.length > 0 && `others: ${others.map(it => `${number(it.count)} ${it.status.replace("-", " ")}`).join(", ")}`;
+
+/** Show what has become of some recipients, and any doubt. Mail that is "passed" is at a node that has not told its end. */
+export function showOutcome({ status, reply, unverified, may_be_lost: mayBeLost }) {
+  if (status === "passed") return badge(`${/^(taken over|exported)/.exec(reply)?.[0] ?? "passed on"}, end unknown`, "warn");
   if (status === "delivered" && mayBeLost) {
     return h("span", { title: "The provider accepted it at a time when it lost canaries." }, badge("may be lost", "warn"));
   }
@@ -63,11 +71,11 @@ export function showOutcome({ status, unverified, may_be_lost: mayBeLost }) {
   return unverified ? badge(`${text}, unverified`, "warn") : badge(text, toneOf(status));
 }
 
-export const lastWords = outcome => outcome?.report || outcome?.reply;
+export const lastWords = outcome => outcome.report || outcome.reply;
 
 /** Name the relays that a message has passed, and the next hop that it has reached. */
-export function describePath({ records, status, outcome }) {
-  const end = ["delivered", "complained", "bounced-later", "passed"].includes(status) && outcome?.next_hop;
+export function describePath({ records, lead }) {
+  const end = ["delivered", "complained", "bounced-later", "passed"].includes(lead.status) && lead.next_hop;
   const relays = records.map(record => record.node_name).filter((name, index, all) => name !== all[index - 1]);
   return [...relays, end].filter(Boolean).join(" → ");
 }

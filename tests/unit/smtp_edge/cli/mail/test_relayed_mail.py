@@ -2,7 +2,8 @@
 
 import pytest
 
-from smtp_edge.cli.mail import find, send
+from smtp_edge.admin.client import fates
+from smtp_edge.cli.mail import send
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 DOWN = "main (at node b) is down"
@@ -14,7 +15,7 @@ DOWN = "main (at node b) is down"
 def test_a_row_has_the_causes_of_all_nodes_once(last, shown):
     causes = [("passed", DOWN), ("passed", ""), ("delivered", last)]
     outcomes = [pb.MailOutcome(status=status, cause=cause, recipients=["ann@example.org"]) for status, cause in causes]
-    find._inherit_cause(outcomes)
+    fates._inherit_cause(outcomes)
     assert outcomes[-1].cause == shown
 
 

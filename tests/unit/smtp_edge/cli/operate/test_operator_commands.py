@@ -168,6 +168,7 @@ def test_everywhere_names_the_nodes_that_did_not_get_the_order(served: Served) -
     assert result.exit_code == 1
     assert result.stdout == "relay-a: a gets no new mail\n"
     assert result.stderr.splitlines() == [
+        "smtpmesh: while a is drained, mail of partners would have no way out from relay-a",
         f"smtpmesh: relay-b: did not answer: cannot connect to {served.view.peer_address}",
         "smtpmesh: relay-c: did not answer: unreachable for 40 s",
         "smtpmesh: not reached: relay-b, relay-c, which may go on using a, also after a restart",

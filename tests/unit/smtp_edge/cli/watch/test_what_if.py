@@ -44,7 +44,7 @@ def test_without_mail_and_measurements_only_shares_are_shown(served: Served) -> 
 
 def test_json_has_every_class_and_figure(served: Served) -> None:
     answer = json.loads(show(served, "what-if", "--slow", "a=0.5", "--json"))
-    assert [item["class_id"] for item in answer["classes"]] == ["default", "partners"]
+    assert [item["class_id"] for item in answer["classes"]] == ["default", "partners", "mx:*"]
     now, then = (
         {exit_["hop"]: exit_["capacity_mps"] for exit_ in answer["classes"][0][when]["exits"]}
         for when in ("now", "then")

@@ -275,3 +275,12 @@ def test_a_main_host_that_refuses_all_mail_because_of_a_rate_is_told_although_th
     site.run_until(22 * MINUTE)
     assert site.titles == ["WARNING: ses refuses mail"]
     assert "too fast" in site.notices[0].body
+
+
+def test_a_drain_of_the_only_node_is_told_only_when_it_outlasts_an_upgrade(plain_site):
+    (name,) = plain_site.mesh.relays
+    plain_site.mesh.drain(name)
+    plain_site.run_until(11 * MINUTE)
+    assert plain_site.titles == []
+    plain_site.run_until(15 * MINUTE)
+    assert plain_site.titles == ["CRITICAL: no node accepts mail"]

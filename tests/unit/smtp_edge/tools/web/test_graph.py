@@ -4,10 +4,10 @@ import pytest
 
 from router.decision import HopState
 from smtp_edge.admin.client.health import NodeState
+from smtp_edge.admin.client.rates import Key
+from smtp_edge.admin.client.sample import Sample
 from smtp_edge.tools.web.graph import build_graph, list_routes
 from smtp_edge.tools.web.page_data import build_page
-from smtp_edge.tools.web.rates import Key
-from smtp_edge.tools.web.sample import Sample
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -49,12 +49,13 @@ def test_a_link_is_marked_only_in_a_state_that_takes_mail(state, flows):
         (row(hop("host:main", "down")), "its own link to main is down"),
         (row(hop("host:main", verdict="no-slot")), "its own link to main is full"),
         (row(hop("host:main", "standby")), "it leaves the connections to main to other nodes, which share the limits"),
-        (row(hop("host:main", cost=5)), "the providers that it reaches itself cost more"),
+        (row(hop("host:spare", cost=5)), "it has no link to main, and the providers that it reaches itself cost more"),
         (row(hop("host:main"), pinned_to="peer:b"), "an operator has pinned the route"),
     ],
 )
 def test_the_graph_says_why_mail_goes_through_a_peer(own, why):
     own.next_hops.append(hop("peer:b"))
+    own.tiers.add(state="first", exits=["host:main"])
     graph = build({"a": [own], "b": [row(hop("host:main"))]}, ["a default peer:b", "b default host:main"])
     assert graph["detours"] == [{"node": "a", "through": ["b"], "why": why}]
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from smtp_edge.admin.client.health import NodeState
+from smtp_edge.admin.client.rates import Key
+from smtp_edge.admin.client.sample import Sample
+from smtp_edge.admin.client.state import split_numbers
 from smtp_edge.base.monitoring.causes import CRITICAL, WARNING, Cause
 from smtp_edge.base.monitoring.findings import DoubtfulMail, Finding
 from smtp_edge.tools.web.advice import explain_cause
-from smtp_edge.tools.web.page_data import build_page, split_numbers
-from smtp_edge.tools.web.rates import Key
-from smtp_edge.tools.web.sample import Sample
+from smtp_edge.tools.web.page_data import build_page
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -35,12 +36,16 @@ def sample(*links: pb.Link, second: str = "up") -> Sample:
     return Sample(100.0, "mx1", [node("mx1", "this node"), node("mx2", second)], links, relays)
 
 
+def exact(value):
+    return {"value": value, "lacks": ()}
+
+
 def test_the_totals_of_mail_omit_delivery_events() -> None:
     name = "delivery-events"
     seen = sample(link("mx1", name))
     seen.relays["mx1"].queue.classes.add(class_id=name, count=5, oldest_s=900)
     totals = build_page(seen, {Key("mx1", name, f"host:{name}", end): 4.0 for end in ("accepted", "timeout")})["totals"]
-    assert [totals[key] for key in ("waiting", "oldest_s", "delivered_mps", "failed_mps")] == [0, 0, 0, 0]
+    assert [totals[key] for key in ("waiting", "oldest_s", "delivered_mps", "failed_mps")] == [0, 0, exact(0), exact(0)]
 
 
 def test_flows_name_relays_and_smart_hosts_and_only_what_was_accepted() -> None:
@@ -52,36 +57,53 @@ def test_flows_name_relays_and_smart_hosts_and_only_what_was_accepted() -> None:
         Key("mx2", "default", "mx:example.net", "accepted"): 0.5,
     }
     page = build_page(sample(link("mx1", "a"), link("mx2", "a")), rates)
-    assert [(it["from"], it["to"], it["flows"]) for it in page["links"]] == [
-        ("mx1", "a", {"default": 4.0}),
-        ("mx2", "a", {}),
-        ("mx2", "MX hosts", {"default": 1.0}),
-        ("mx2", "mx1", {"default": 2.0}),
-    ]
-    assert [(host["name"], host["mps"]) for host in page["exits"]] == [("a", 4.0), ("MX hosts", 1.0)]
-    assert (page["totals"]["delivered_mps"], page["totals"]["failed_mps"], page["findings"]) == (5.0, 1.0, [])
+    assert [(host["name"], host["mps"]) for host in page["exits"]] == [("a", exact(4)), ("MX hosts", exact(1))]
+    assert (page["totals"]["delivered_mps"], page["totals"]["failed_mps"], page["findings"]) == (exact(5), exact(1), [])
 
 
 def test_nothing_flows_to_a_host_that_is_down_although_the_rate_is_a_mean() -> None:
     rates = {Key("mx1", "default", "host:s", "accepted"): 5.0, Key("mx1", "default", "host:t", "accepted"): 4.0}
     page = build_page(sample(link("mx1", "s", "down"), link("mx1", "t")), rates)
-    assert [(it["fault"], it["flows"]) for it in page["links"]] == [("down", {}), ("", {"default": 4.0})]
-    assert page["totals"]["delivered_mps"] == 4.0
+    assert [(it["status"]["text"], it["mps"]) for it in page["exits"]] == [("down", exact(0)), ("in use", exact(4))]
+    assert page["totals"]["delivered_mps"] == exact(4)
 
 
 def test_the_exit_of_a_dead_relay_stays_on_the_map_without_mail() -> None:
     page = build_page(
         sample(link("mx2", "s"), second="unreachable"), {Key("mx2", "default", "host:s", "accepted"): 5.0}
     )
-    assert [(it["to"], it["fault"], it["flows"]) for it in page["links"]] == [("s", "", {})]
+    assert page["exits"][0]["mps"] == exact(0)
     assert page["exits"][0]["status"]["text"] == "has no reachable node"
     assert (page["totals"]["hosts_in_use"], page["totals"]["hosts"]) == (0, 1)
 
 
-def test_a_link_between_relays_is_listed_without_mail_only_if_it_has_failed() -> None:
-    cut = pb.Link(origin_name="mx1", hop="peer:mx2mx2", state="down")
-    page = build_page(sample(cut, pb.Link(origin_name="mx2", hop="peer:mx1mx1", state="up")), {})
-    assert [(it["from"], it["to"], it["fault"]) for it in page["links"]] == [("mx1", "mx2", "down")]
+def test_a_provider_that_has_left_with_its_node_is_shown_as_lost():
+    seen = sample(link("mx1", "alpha"), second="left")
+    seen.relays["mx1"].routes.routes.add(class_id="default", exits=["host:alpha", "host:beta"])
+    page = build_page(seen, {})
+    assert [(it["name"], it["status"]["text"]) for it in page["exits"]] == [
+        ("alpha", "ready"),
+        ("beta", "has no reachable node"),
+    ]
+    assert (page["totals"]["hosts_in_use"], page["totals"]["hosts"]) == (1, 2)
+
+
+def test_the_rates_of_a_node_that_cannot_be_asked_are_unknown():
+    seen = replace(sample(link("mx2", "a"), second="reachable"), relays={"mx1": answers("mx1")})
+    page = build_page(seen, {})
+    unknown = {"value": 0, "lacks": ("mx2",)}
+    assert [page["totals"]["delivered_mps"], page["totals"]["held"], page["exits"][0]["mps"]] == [unknown] * 3
+    assert page["exits"][0]["status"]["text"] == "up"
+
+
+def test_a_node_on_standby_does_not_make_a_dead_provider_look_usable():
+    page = build_page(sample(link("mx1", "a", "standby"), link("mx2", "a", "down")), {})
+    assert (page["exits"][0]["status"]["text"], page["totals"]["hosts_in_use"]) == ("down", 0)
+
+
+def test_a_finding_names_its_nodes_unless_all_report_it():
+    findings = [Finding(Cause.DRAINING, "x", WARNING, "", nodes=nodes) for nodes in (("mx2",), ("mx1", "mx2"))]
+    assert [it["reporters"] for it in build_page(replace(sample(), findings=findings), {})["findings"]] == ["mx2", ""]
 
 
 def test_the_mx_hosts_are_down_when_direct_delivery_fails() -> None:
@@ -89,7 +111,7 @@ def test_the_mx_hosts_are_down_when_direct_delivery_fails() -> None:
     seen.relays["mx1"].routes.routes.add(class_id="mx:example.org").next_hops.add(hop="mx:example.org")
     finding = Finding(Cause.DIRECT_DELIVERY_FAILS, "mx", CRITICAL, "no MX host answers", nodes=("mx1",))
     page = build_page(replace(seen, findings=[finding]), {})
-    assert [(it["to"], it["fault"]) for it in page["links"]] == [("MX hosts", "down")]
+    assert [(it["name"], it["status"]["text"]) for it in page["exits"]] == [("MX hosts", "down")]
 
 
 def test_mail_from_another_relay_does_not_count_as_mail_from_clients() -> None:
@@ -100,7 +122,7 @@ def test_mail_from_another_relay_does_not_count_as_mail_from_clients() -> None:
     }
     page = build_page(sample(), rates)
     assert [relay["clients_mps"] for relay in page["relays"]] == [9.0, 1.0]
-    assert page["totals"]["failed_mps"] == 0
+    assert page["totals"]["failed_mps"] == exact(0)
 
 
 def test_a_backlog_has_a_forecast_unless_its_route_has_no_way_out() -> None:

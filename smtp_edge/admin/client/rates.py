@@ -1,10 +1,13 @@
-"""Computes messages per second for the console from the nodes' cumulative delivery counters."""
+"""Computes messages per second from the nodes' cumulative delivery counters."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
+
+from smtpmesh.admin.v1 import admin_pb2 as pb
 
 WINDOW_S = 10.0
 """The time over which rates are averaged."""
@@ -25,6 +28,14 @@ class Key(NamedTuple):
         return cls(relay, "", "", "received")
 
 
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """A sum over nodes. If it lacks some, it is only a lower bound, and 0 means that nothing is known."""
+
+    value: float
+    lacks: tuple[str, ...] = ()
+
+
 class _Step(NamedTuple):
     """The interval between two samples."""
 
@@ -42,11 +53,14 @@ class Rates:
         """The intervals that ended within the last `WINDOW_S`, oldest first."""
         self._last: dict[str, tuple[float, Mapping[Key, int]]] = {}
         """For each node, the time and counters of its latest sample."""
+        self.unmeasured: set[str] = set()
+        """The nodes that the latest sample has for the first time. Their rates are not known yet."""
 
     def record(self, at: float, counts: Mapping[str, Mapping[Key, int]]) -> None:
         """Add a sample taken at `at`. `counts` has the counters since start-up of each node that answered."""
         growth: dict[Key, int] = {}
         length_s = 0.0
+        self.unmeasured = counts.keys() - self._last.keys()
         for relay, current in counts.items():
             before_at, before = self._last.get(relay, (at, current))
             length_s = max(length_s, at - before_at)
@@ -68,3 +82,10 @@ class Rates:
         for step in self._steps:
             counts.update(step.growth)
         return {key: count / total_s for key, count in counts.items()}
+
+
+def read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:
+    """Return the counters in a node's response to GetStatus."""
+    counters = {Key(relay, item.class_id, item.hop, item.outcome): item.count for item in status.attempts}
+    counters[Key.for_received(relay)] = status.accepted
+    return counters

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from smtp_edge.tools.web.rates import Key, Rates
+from smtp_edge.admin.client.rates import Key, Rates
 
 KEY = Key("mx1", "default", "host:a", "accepted")
 
