@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from gossip.limited_file import read_limited
 from gossip.linkstate import NodeId
 from gossip.pki.certificates import (
     MALFORMED,
@@ -404,7 +405,7 @@ class Identity:
             raise IdentityError(f"{key} can be read by others; run: chmod 600 {key}")
         if not has_key(own, private):
             raise IdentityError(f"{key} is not the key of {certificate}; issue both together with `smtpmesh init`")
-        identity = cls(trust.pem, certificate.read_bytes(), key.read_bytes())
+        identity = cls(trust.pem, read_limited(certificate), read_limited(key))
         try:
             identity.caller(identity.certificate_der, at=datetime.now(UTC))
         except IdentityError as error:
@@ -556,7 +557,7 @@ def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
 
 def _read(path: Path) -> bytes:
     try:
-        content = path.read_bytes()
+        content = read_limited(path)
     except OSError as error:
         raise IdentityError(f"{path}: {error.strerror}; `smtpmesh init` makes the files of a node") from error
     if "-----BEGIN".encode("utf-16-le") in content:  # big-endian text contains these bytes too

@@ -11,6 +11,8 @@ import re
 import stat
 from typing import NamedTuple
 
+from gossip.limited_file import SMALL_BYTES_MAX, read_rest
+
 _USE = re.compile(r"(.*/.*?)(?::([^:/]*))?", re.DOTALL)
 
 
@@ -35,7 +37,7 @@ class CodeFile(NamedTuple):
                     raise CodeFileError(
                         f"{self.path} is world-writable, so any user could run code here; `chmod o-w` it"
                     )
-                return file.read()
+                return read_rest(file, SMALL_BYTES_MAX)
         except OSError as error:
             raise CodeFileError(f"{self.path} cannot be read: {error.strerror}") from None
         except ValueError:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+from gossip.limited_file import FileTooLarge, read_limited
 from router.patterns import ADDRESSES, NULL_SENDER, POSTMASTER
 from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, decode_text, drop_invisible
 from smtp_edge.config.values.section import show_value
@@ -27,6 +28,8 @@ T = TypeVar("T")
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 """The largest file of a table. The whole table is kept in memory."""
+REASON_CHARACTERS_MAX = 300
+"""The longest text about a wrong line. It may quote the line, which in a wrong file can be all of the file."""
 BLANKS = " \t\f\v"
 _FIELD = re.compile(r'#.*|(?:[^\s,;"]+|"(?:[^"\\\n]+|\\.)*"?)+')
 """Matches a comment or a field. The closing quote is optional, so that the search never backtracks."""
@@ -57,7 +60,10 @@ class Line:
     text: str
 
     def refuse(self, reason: str) -> TableError:
-        """Return the error to raise for a mistake in this entry."""
+        """Return the error to raise for a mistake in this entry. A long reason loses its middle."""
+        if len(reason) > REASON_CHARACTERS_MAX:
+            half = REASON_CHARACTERS_MAX // 2
+            reason = f"{reason[:half]}...{reason[-half:]}"
         error = TableError(f"line {self.number}: {reason}")
         error.line_number = self.number
         return error
@@ -82,11 +88,10 @@ def load_table(path: Path, parse: Callable[[str], T], doubt: Skip = skip_nothing
 
 def read_table(path: Path) -> bytes:
     """Return the bytes of a table's file. Raises OSError, or TableError if it is too large."""
-    with path.open("rb") as file:
-        raw = file.read(FILE_BYTES_MAX + 1)
-    if len(raw) > FILE_BYTES_MAX:
-        raise TableError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB")
-    return raw
+    try:
+        return read_limited(path, FILE_BYTES_MAX)
+    except FileTooLarge:
+        raise TableError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB") from None
 
 
 def parse_table(path: Path, raw: bytes, parse: Callable[[str], T], doubt: Skip, *, is_exact: bool) -> T:

@@ -11,7 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.text_files import TextFileError, decode_text, explain_unreadable, find_typographic
+from gossip.limited_file import read_limited
+from smtp_edge.config.text_files import TOML_BYTES_MAX, TextFileError, decode_text, explain_unreadable, find_typographic
 from smtp_edge.config.toml_statements import Lines
 from smtp_edge.config.values.problem import Problem
 
@@ -40,7 +41,7 @@ class ConfigurationError(Exception):
 def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
     """Parse a TOML file. Raises ConfigurationError, whose text ends with `remedy` if the file does not exist."""
     try:
-        text = decode_toml(path.read_bytes())
+        text = read_toml_text(path)
     except FileNotFoundError:
         raise ConfigurationError(path, [Problem("", f"there is no such file{remedy}")]) from None
     except OSError as error:
@@ -55,6 +56,11 @@ def read_toml(path: Path, remedy: str = "") -> dict[str, Any]:
         ) from None
 
 
+def read_toml_text(path: Path) -> str:
+    """Return the text of a TOML file. Raises OSError or TextFileError."""
+    return decode_toml(read_limited(path, TOML_BYTES_MAX))
+
+
 def decode_toml(raw: bytes) -> str:
     """Return the text of a TOML file, whose comments may be in a code page. Raises TextFileError."""
     return decode_text(raw, _STRING_OR_COMMENT)
@@ -65,7 +71,7 @@ def add_lines(config: Path, problems: Sequence[Problem]) -> list[Problem]:
     lines: dict[Path, Lines] = {}
     for path in {problem.file or config for problem in problems}:
         with suppress(OSError, ValueError, TextFileError):
-            text = decode_toml(path.read_bytes())
+            text = read_toml_text(path)
             parse_toml(text)  # it may have been edited since
             lines[path] = Lines(text)
     return [

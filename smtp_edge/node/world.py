@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from gossip.limited_file import read_limited
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Identity, IdentityError, certificate_der, node_id_of
 from gossip.transport.service import GossipService
@@ -37,7 +38,7 @@ def read_node_ids(certificates: Iterable[Path]) -> Iterator[NodeId]:
     """Yield the node id in each certificate file that can be read."""
     for path in certificates:
         with contextlib.suppress(OSError, IdentityError):
-            yield node_id_of(certificate_der(path.read_bytes()))
+            yield node_id_of(certificate_der(read_limited(path)))
 
 
 def examine_machine(data_dir: Path) -> tuple[int, int]:

@@ -22,6 +22,11 @@ from pathlib import Path
 from router.addresses import canonical_address
 from smtp_edge.config.text_files import drop_invisible
 
+LINE_CHARACTERS_MAX = 1_000_000
+"""The longest line, which has room for some 20,000 recipients."""
+START_CHARACTERS_MAX = 5000
+"""The name of the file is within these first characters of a line, since a path has at most 4096 bytes."""
+SHOWN_CHARACTERS_MAX = 100
 END_OF_OPTIONS = "--"
 CHECK = "--check="
 CODE_DIGITS = 8
@@ -67,6 +72,11 @@ def parse_line(line: str) -> ListedMail | None:
 
     Return None if it is empty or a comment, or if all its addresses have been deleted.
     """
+    if len(line) > LINE_CHARACTERS_MAX:
+        raise LineError(f"it is longer than {LINE_CHARACTERS_MAX} characters")
+    start = line[:START_CHARACTERS_MAX]
+    if start != line and ".eml" not in start and not start.lstrip().startswith("#"):  # splitting a long word takes long
+        raise LineError(f"it begins with {start[:SHOWN_CHARACTERS_MAX]!r}, and not with a file of the archive")
     line = _QUOTED_CELL.sub(_unquote_cell, drop_invisible(line)[0].strip())
     if line.lstrip().startswith("#"):
         return None
@@ -74,7 +84,7 @@ def parse_line(line: str) -> ListedMail | None:
     if not file:
         return None
     if not _is_file(file):
-        raise LineError(f"it begins with {file!r}, and not with a file of the archive")
+        raise LineError(f"it begins with {file[:SHOWN_CHARACTERS_MAX]!r}, and not with a file of the archive")
     if not words:
         raise LineError("it names no recipient")
     codes = words.pop(0).removeprefix(CHECK) if words[0].startswith(CHECK) else ""

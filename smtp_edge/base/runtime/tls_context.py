@@ -9,6 +9,7 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from gossip.limited_file import read_limited
 from smtp_edge.config.text_files import explain_pem
 
 File = Path | str
@@ -24,6 +25,8 @@ def create_client_context(ca: File | None = None, *, folder: str | None = None, 
     `copy` is a file with the content of `ca` that is read in its place. Raises TlsFileError.
     """
     try:
+        if not copy:
+            _check_sizes(ca)
         context = ssl.create_default_context(cafile=copy or ca or None, capath=folder)
     except OSError as error:
         raise TlsFileError(f"{ca} {explain_pem(Path(ca or '')) or 'holds no PEM certificate'}") from error
@@ -48,9 +51,18 @@ def add_certificate(context: ssl.SSLContext, certificate: File, key: File | None
     `copy` is a file with the content of both that is read in their place. Raises TlsFileError.
     """
     try:  # without a password, OpenSSL would ask on the terminal
+        if not copy:
+            _check_sizes(certificate, key)
         context.load_cert_chain(copy or certificate, None if copy else key, password="")
     except OSError as error:
         raise TlsFileError(_explain_pair(Path(certificate), Path(key) if key else None, error)) from error
+
+
+def _check_sizes(*files: File | None) -> None:
+    """Raise OSError for a file that is too large, because OpenSSL would read it to its end."""
+    for file in files:
+        if file:
+            read_limited(Path(file))
 
 
 def _explain_pair(certificate: Path, key: Path | None, error: OSError) -> str:

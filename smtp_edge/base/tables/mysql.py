@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from gossip.limited_file import read_limited
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.base.tables.cf_file import CfFile, MissingChoice
 from smtp_edge.base.tables.database import import_library
@@ -141,5 +142,5 @@ def _read_options(settings: CfFile) -> dict[str, str]:
 
 def _read_lines(paths: list[str]) -> Iterator[str]:
     for path in paths:
-        for line in decode_unchecked(Path(path).read_bytes()).split("\n"):
+        for line in decode_unchecked(read_limited(Path(path))).split("\n"):
             yield line.strip()

@@ -40,6 +40,8 @@ SLOW_S = 2.0
 """The processor time that a look-up may use in the second thread. After that, the look-up fails."""
 QUICK_KEY_CHARACTERS_MAX = 4096
 """A longer key goes to a thread at once. The library looks at the clock the less often, the longer the key is."""
+RULE_CHARACTERS_MAX = 250_000
+"""The longest rule. It takes seconds to compile."""
 _FLAGS = {"regexp": ("imx", "ix"), "pcre": ("imsxAEUX", "is")}
 """For each type, its flags, and those that are on unless a rule names them."""
 _DELIMITED = re.compile(r"([^\sA-Za-z0-9])((?:\\.|(?!\1)[^\\])*)\1([^\s!]*)")
@@ -198,6 +200,8 @@ def _parse_pattern(dialect: str, text: str, is_condition: bool) -> _Pattern:
 def _parse_expression(dialect: str, text: str) -> tuple[_Expression, str]:
     """Parse the `!/pattern/flags` at the start of a text, and return it with the rest. Raises ValueError."""
     negated, text = split_negation(text)
+    if len(text) > RULE_CHARACTERS_MAX:
+        raise InvalidPattern(f"the rule is longer than {RULE_CHARACTERS_MAX} characters")
     parts = _DELIMITED.match(text)
     if parts is None:
         raise ValueError("expected a pattern between delimiters and a value, such as: /^root@/ OK")

@@ -16,6 +16,8 @@ from smtp_edge.sinks.message.fields import Field, join_header
 
 SIZE_BYTES_MAX = 256 * 1024 * 1024
 """The largest message that `sendmail` reads. It keeps the whole message in memory."""
+HEADER_BYTES_MAX = 2 * 1024 * 1024
+"""The largest header that `sendmail` reads. It has room for some 50,000 recipients."""
 NAME_CHARACTERS_MAX = 200
 """The most characters of the sender's full name that go into a From field."""
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9 _-]+")
@@ -68,6 +70,8 @@ def check_address(address: str, domain: str) -> str:
 def prepare_message(text: bytes, author: str, name: str, hostname: str) -> tuple[bytes, list[str]]:
     """Repair and complete a message, and remove Bcc. Return it with the header's recipients. Raises Failure."""
     try:
+        if len(text) > HEADER_BYTES_MAX:
+            read_header(text[:HEADER_BYTES_MAX], is_whole=False)
         header = read_header(text)
     except CannotRepair as error:
         raise Failure(os.EX_DATAERR, str(error)) from None

@@ -13,10 +13,11 @@ from pathlib import Path
 
 import click
 
+from gossip.limited_file import read_limited
 from router.addresses import canonical_address
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, fail
 from smtp_edge.cli.shared.tables import count_of
-from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, read_text
+from smtp_edge.config.text_files import COMMENT_LINE, MESSAGE_BYTES_MAX, TextFileError, read_text
 from smtp_edge.tools.archive_files import ArchivedEnvelope, split_envelope
 from smtp_edge.tools.resend_journal import Journal, State, find_journal, open_journal
 from smtp_edge.tools.resend_list import LineError, ListedMail, parse_line
@@ -25,7 +26,12 @@ from smtp_edge.tools.submit import NoFinalReplyError, SubmitError, TestMail
 Submit = Callable[[str, Sequence[str], bytes], TestMail]
 """Submits a message, given its sender, recipients and content. Raises SubmitError."""
 
+LIST_BYTES_MAX = 64 * 1024 * 1024
+"""The largest list, which has some 500,000 messages."""
+MISTAKES_MAX = 1000
+"""The number of wrong lines after which the rest of a list is not checked."""
 MISTAKES_SHOWN_MAX = 20
+MISTAKE_CHARACTERS_MAX = 300
 PROGRESS_S = 2.0
 """The time between two lines of progress."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -66,7 +72,7 @@ def send_list(path: Path, submit: Submit) -> None:
 def _read_messages(path: Path) -> list[_Message]:
     """Return the messages of a list, each once. If any line is wrong, name those lines and exit."""
     try:
-        lines = read_text(path, COMMENT_LINE).split("\n")
+        lines = read_text(path, COMMENT_LINE, LIST_BYTES_MAX).split("\n")
     except OSError as error:
         fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
     except TextFileError as error:
@@ -81,11 +87,14 @@ def _read_messages(path: Path) -> list[_Message]:
                 message = messages.setdefault(file, _Message(file, number))
                 message.by_canonical.update({canonical_address(to): to for to in listed.recipients})
         except LineError as error:
-            mistakes.append(f"{path}, line {number}: {error}")
+            mistakes.append(f"{path}, line {number}: {str(error)[:MISTAKE_CHARACTERS_MAX]}")
+        if len(mistakes) == MISTAKES_MAX:
+            break
     for text in mistakes[:MISTAKES_SHOWN_MAX]:
         _say(text)
     if mistakes:
-        fail(f"nothing was sent, because of {count_of(len(mistakes), 'wrong line')}", EXIT_NOT_DONE)
+        more = " or more" if len(mistakes) == MISTAKES_MAX else ""
+        fail(f"nothing was sent, because of {count_of(len(mistakes), 'wrong line')}{more}", EXIT_NOT_DONE)
     return list(messages.values())
 
 
@@ -99,7 +108,7 @@ def _check_recipients(listed: ListedMail) -> None:
 def _read_archived(file: Path) -> tuple[ArchivedEnvelope, bytes]:
     """Return the envelope and the message of a file. Raises LineError."""
     try:
-        envelope, content = split_envelope(file.read_bytes())
+        envelope, content = split_envelope(read_limited(file, MESSAGE_BYTES_MAX))
     except OSError as error:
         raise LineError(f"{file}: {error.strerror}") from None
     if envelope is None or not content:

@@ -30,6 +30,11 @@ ADDRESS_NAMES = (
 SENDER_NAMES = ("from", "fromemail", "fromaddress", "sender", "replyto", "returnpath")
 """The names of a column whose addresses are not those of recipients."""
 DELIMITERS = ",;\t|"
+LINES_MAX = 2_000_000
+"""Most lines of a file that is not JSON. The suppression list has room for half as many addresses."""
+LINE_CHARACTERS_MAX = 100_000
+LIST_TITLES_MAX = 1000
+"""Most lines of text above the first address of a plain list."""
 TITLE_LINES_MAX = 50
 """The names of the columns must be on one of these first lines."""
 YEARS = range(1971, 3000)
@@ -64,7 +69,10 @@ def parse_file(text: str, column: str = "", *, with_terms: bool = True) -> list[
     `column` names the column with the addresses. Without `with_terms`, the further columns of an export are ignored.
     """
     names = (_fold(column),) if column else ADDRESS_NAMES
-    if text.lstrip().startswith(("[", "{")):
+    is_json = text.lstrip().startswith(("[", "{"))
+    if not is_json:
+        _check_lines(text)
+    if is_json:
         rows = _read_json(text, names)
     elif (header := _find_header(text, names)) is not None:
         rows = _read_table(text, *header)
@@ -210,11 +218,19 @@ def _list_items(document: object, names: Sequence[str]) -> Sequence[object]:
     return lists[0][1]
 
 
+def _check_lines(text: str) -> None:
+    """Raise ValueError if a text has too many lines, or one that is too long."""
+    if text.count("\n") > LINES_MAX:
+        raise ValueError(f"the file has more than {LINES_MAX} lines")
+    if max(map(len, text.split("\n"))) > LINE_CHARACTERS_MAX:
+        raise ValueError(f"a line is longer than {LINE_CHARACTERS_MAX} characters")
+
+
 def _find_header(text: str, names: Sequence[str]) -> tuple[int, str] | None:
     """Return the index of the line that names the columns, and its delimiter. Titles may stand above that line."""
     header = None
     first_address = 0
-    for index, line in enumerate(itertools.islice(io.StringIO(text), TITLE_LINES_MAX)):
+    for index, line in enumerate(text.split("\n", TITLE_LINES_MAX)[:TITLE_LINES_MAX]):
         if "@" in line and header is not None:
             break
         if _is_comment(line):
@@ -255,6 +271,7 @@ def _read_list(text: str) -> Iterator[_Row]:
     from smtp_edge.config.tables import split_fields  # this would slow down `smtpmesh --help`
 
     has_begun = False
+    titles_count = 0
     for number, given in enumerate(text.split("\n"), 1):
         line = drop_invisible(given)[0]
         fields = split_fields(line)
@@ -262,6 +279,9 @@ def _read_list(text: str) -> Iterator[_Row]:
         if fields and not addresses and has_begun:
             raise ValueError(f"line {number} has no address")
         if not addresses:
+            titles_count += bool(fields)
+            if titles_count > LIST_TITLES_MAX:
+                raise ValueError(f"the first {number} lines have no address")
             continue
         has_begun = True
         cells = (cell.strip().strip('"') for cell in re.split(r"[,;\t]", line.partition(" #")[0]))

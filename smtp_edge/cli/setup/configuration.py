@@ -25,6 +25,9 @@ from smtp_edge.cli.shared.common import (
 from smtp_edge.config.text_files import TextFileError, decode_text
 from smtp_edge.config.values.problem import Problem
 
+PASSWORD_BYTES_MAX = 65536
+"""The longest password on standard input."""
+
 
 @click.command("check-config")
 @CONFIG
@@ -199,9 +202,11 @@ def ask_password() -> str:
         password: str = click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
     else:
         try:
-            line = sys.stdin.buffer.readline()
+            line = sys.stdin.buffer.readline(PASSWORD_BYTES_MAX + 1)
             if b"\0" in line:  # UTF-16, whose line end has two bytes
-                line += sys.stdin.buffer.read()
+                line += sys.stdin.buffer.read(PASSWORD_BYTES_MAX)
+            if len(line) > PASSWORD_BYTES_MAX:
+                fail(f"the password is longer than {PASSWORD_BYTES_MAX} bytes", EXIT_NOT_DONE)
             password = decode_text(line).partition("\n")[0]
         except TextFileError as error:
             fail(f"the password {error}", EXIT_NOT_DONE)

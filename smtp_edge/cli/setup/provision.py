@@ -409,7 +409,9 @@ def _read_password(path: Path | None, prompt: str, *, from_variable: bool = True
         return given or ask_password(prompt)
     try:
         return read_password(path)
-    except (OSError, TextFileError) as error:
+    except OSError as error:
+        fail(f"{path}: {error.strerror}", EXIT_NOT_DONE)
+    except TextFileError as error:
         fail(f"{path} {error}", EXIT_NOT_DONE)
 
 

@@ -18,11 +18,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from gossip.limited_file import FileTooLarge
 from smtp_edge.admin.client.answers import Entry
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, SYSTEM_CONFIG, fail, read_option
 from smtp_edge.config.environment import expand_environment
 from smtp_edge.config.text_files import TextFileError, explain_unreadable
-from smtp_edge.config.toml_file import decode_toml, parse_toml
+from smtp_edge.config.toml_file import parse_toml, read_toml_text
 from smtp_edge.config.values.endpoints import LOCAL_SOCKET, UNIX, ClusterFiles, Endpoint, find_fault, needs_certificates
 from smtp_edge.config.worker_files import find_folders, move_port, number_file, worker_folder
 
@@ -88,12 +89,14 @@ def _list_folders(data_dir: Path) -> dict[int, Path]:
 def read_location(config: Path) -> NodeLocation:
     """Read a node's location from its configuration file. Missing or invalid keys get their defaults.
 
-    Raises OSError if the file cannot be read.
+    Raises OSError if the file cannot be read. Exits with 78 if it is too large.
     """
     try:
-        sections = _read_sections(decode_toml(config.read_bytes()))
+        sections = _read_sections(read_toml_text(config))
     except TextFileError:
         sections = {}
+    except FileTooLarge as error:
+        fail(str(error), EXIT_BAD_CONFIGURATION)
     expand_environment(sections, os.environ)
     folder = config.absolute().parent
 

@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from gossip.limited_file import read_limited
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.endpoints import PORT_MAX, Endpoint
 from smtp_edge.config.values.problem import Problem
@@ -144,6 +145,6 @@ def find_missing(settings: Settings) -> list[Path]:
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return read_limited(path)
     except OSError:
         return b""

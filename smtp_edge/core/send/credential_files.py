@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from gossip.limited_file import read_limited
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
 from gossip.pki.identity import as_file
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
@@ -136,14 +137,14 @@ def _read_login(path: Path, account: Account, *, may_change: bool) -> Login:
 
 def _read_authorities(path: Path) -> bytes:
     """Read a file of certificate authorities. Raises OSError unless a TLS context can use it."""
-    pem = path.read_bytes()
+    pem = read_limited(path)
     _trust(path, pem)
     return pem
 
 
 def _read_certificate(certificate: Path, key: Path | None) -> bytes:
     """Read a client certificate and its key as one PEM text. Raises OSError unless a TLS context can use them."""
-    pem = certificate.read_bytes() + (b"\n" + key.read_bytes() if key else b"")
+    pem = read_limited(certificate) + (b"\n" + read_limited(key) if key else b"")
     _present(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate, key, pem)
     return pem
 

@@ -14,7 +14,7 @@ from typing import Any
 from smtp_edge.config.diff import compare
 from smtp_edge.config.load import load_configuration, load_sources
 from smtp_edge.config.shared_file import KEY_FILE, OWN_KEYS, OWN_SECTIONS, SHARED_FILE, Sources, make_key
-from smtp_edge.config.toml_file import decode_toml
+from smtp_edge.config.toml_file import read_toml_text
 from smtp_edge.config.toml_statements import Place
 from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.endpoints import Endpoint
@@ -35,7 +35,7 @@ def split_configuration(config: Path) -> Path:
         raise ProvisionError(f"{config} is split already: it includes {before.sources.shared_path}")
     if taken := [file for file in (path, backup) if file.exists()]:
         raise ProvisionError(f"{taken[0]} exists; move it away first, nothing was changed")
-    text = decode_toml(config.read_bytes()).removeprefix(HEADING)
+    text = read_toml_text(config).removeprefix(HEADING)
     own, shared = split_text(text, is_trial=Endpoint.parse(before.gossip.listen).is_local)
     after = load_sources(Sources(config, tomllib.loads(own), path, tomllib.loads(shared)), files=False)[0]
     if changed := compare(before, after).live:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.config.text_files import explain_unreadable
-from smtp_edge.config.toml_file import decode_toml, parse_toml
+from smtp_edge.config.toml_file import parse_toml, read_toml_text
 from smtp_edge.setup.editing.editor import EditError, Editor
 from smtp_edge.setup.new_node.certificates import issue_for_workers
 from smtp_edge.setup.new_node.node_plan import ProvisionError
@@ -41,7 +41,7 @@ def set_workers(config: Path, parent: Path | None, count: int, *, at: datetime) 
 def _read_node_section(config: Path) -> tuple[str, dict[str, Any]]:
     """Return the text of a node's file, and the keys of its section [node]. Raises ProvisionError."""
     try:
-        text = decode_toml(config.read_bytes())
+        text = read_toml_text(config)
         node = parse_toml(text).get("node")
     except PermissionError as error:
         raise ProvisionError(f"{config}: {explain_unreadable(error)}") from error

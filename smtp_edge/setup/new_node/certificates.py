@@ -9,11 +9,12 @@ from datetime import datetime
 from pathlib import Path
 
 from gossip.durable_file import replace_file
+from gossip.limited_file import read_limited
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Authority, IdentityError, TrustBundle, certificate_der, node_id_of, write_new
 from gossip.pki.revocation import Revocation, RevocationError
 from gossip.pki.revocation_files import SUFFIX, build_text
-from smtp_edge.config.toml_file import decode_toml, parse_toml
+from smtp_edge.config.toml_file import parse_toml, read_toml_text
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import Worker
 from smtp_edge.setup.new_node.file_owner import for_owner_of
@@ -196,7 +197,7 @@ def _read_node_id(node: str, authority: Authority) -> NodeId:
 
 def _read_certificate(path: Path) -> bytes:
     try:
-        return certificate_der(path.read_bytes())
+        return certificate_der(read_limited(path))
     except OSError as error:
         raise ProvisionError(f"{path}: {error.strerror}") from error
     except IdentityError as error:
@@ -210,7 +211,7 @@ def _cluster_file(folder: Path, key: str, usual: str) -> Path:
     this machine's own node, or to nothing, and the file of that name in `folder` is returned instead.
     """
     try:
-        cluster = parse_toml(decode_toml((folder / "node.toml").read_bytes())).get("cluster", {})
+        cluster = parse_toml(read_toml_text(folder / "node.toml")).get("cluster", {})
     except (OSError, ValueError):
         return folder / usual
     path = folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)

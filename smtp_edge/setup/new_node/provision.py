@@ -21,7 +21,7 @@ from typing import Any
 from gossip.pki.identity import Authority, write_new
 from smtp_edge.config.own_address import complete_address
 from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
-from smtp_edge.config.toml_file import ConfigurationError, decode_toml, parse_toml
+from smtp_edge.config.toml_file import ConfigurationError, decode_toml, parse_toml, read_toml_text
 from smtp_edge.config.values.endpoints import LOOPBACK, PORT_MAX, Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers
@@ -107,7 +107,7 @@ def _provide_authority(plan: NodePlan, at: datetime) -> Authority:
 def find_seed(parent: Path) -> str:
     """Return the gossip address of the node in a folder, or "" if there is none."""
     try:
-        gossip = parse_toml(decode_toml((parent / "node.toml").read_bytes())).get("gossip", {})
+        gossip = parse_toml(read_toml_text(parent / "node.toml")).get("gossip", {})
     except (OSError, ValueError):
         return ""
     return str(gossip.get("advertise") or gossip.get("listen") or "")

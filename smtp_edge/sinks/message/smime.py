@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from cryptography.hazmat.primitives.serialization.pkcs7 import PKCS7Options, PKCS7SignatureBuilder, pkcs7_decrypt_der
 from cryptography.x509 import Certificate, load_pem_x509_certificates
 
+from gossip.limited_file import read_limited
 from smtp_edge.config.text_files import explain_pem
 from smtp_edge.sinks.message.protection import ProtectedError
 
@@ -37,12 +38,12 @@ class SmimeIdentity:
         Raises ValueError or OSError.
         """
         try:
-            own, *chain = load_pem_x509_certificates(certificate.read_bytes())
+            own, *chain = load_pem_x509_certificates(read_limited(certificate))
         except ValueError as error:
             cause = explain_pem(certificate) or "is not a PEM certificate"
             raise ValueError(f"certificate = {certificate} {cause}") from error
         try:
-            secret = load_pem_private_key(key.read_bytes(), password=None)
+            secret = load_pem_private_key(read_limited(key), password=None)
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:
             raise ValueError(
                 f"key = {key} {explain_pem(key) or 'is not a PEM private key without a password'}"

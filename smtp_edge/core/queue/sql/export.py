@@ -28,6 +28,8 @@ from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
 from smtp_edge.core.queue.sql.transfer import count_adoptions, split_pages
 from smtp_edge.core.queue.wait_text import GONE
 
+HEAD_CHARACTERS_MAX = 1000
+"""The most that is read of the first line, which in a wrong file may have no end."""
 HEAD = {"format": "smtpmesh queue", "version": 1}
 PAGE_COUNT = 50
 """The most messages that an export or import holds in memory at once."""
@@ -95,7 +97,8 @@ def _read(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the messages of an export file. Raises StoreError if the file is incomplete."""
     try:
         with path.open(encoding="utf-8-sig") as file:
-            if json.loads(next(file, "{}")) != HEAD:
+            head = file.readline(HEAD_CHARACTERS_MAX)
+            if not head.startswith("{") or json.loads(head) != HEAD:
                 raise StoreError(f"{path} is no file of `smtpmesh queue export` that this release can read")
             for count, line in enumerate(file):
                 message = json.loads(line)

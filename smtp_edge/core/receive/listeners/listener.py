@@ -15,6 +15,7 @@ from typing import Any
 
 from msgspec import structs
 
+from gossip.limited_file import read_limited
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
 from gossip.pki.identity import Identity, IdentityError
 from smtp_edge.auth.api import Authenticator, AuthError
@@ -245,7 +246,7 @@ def _load_tls(settings: ListenerSettings) -> ListenerTls:
         return ListenerTls()
     legacy = load_context(settings, legacy=True) if settings.legacy_networks else None
     try:
-        end = read_end(CertificateKind.LISTENER, settings.name, settings.certificate.read_bytes())
+        end = read_end(CertificateKind.LISTENER, settings.name, read_limited(settings.certificate))
     except (OSError, ValueError) as error:
         raise ListenerError(f"certificate {settings.certificate}: {error}") from error
     return ListenerTls(context, legacy, end)
