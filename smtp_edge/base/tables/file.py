@@ -43,7 +43,9 @@ class TableFile(Watched[T]):
 
     async def current(self) -> T:
         early = _EARLY.get()
-        if early is not None and self in early.files and self._is_large_and_unread() and self.begin_reading():
+        if early is None or self not in early.files:
+            return await super().current()
+        if self._is_large_and_unread() and self.begin_reading():
             early.is_outdated = True
             return self.value
         return await super().current()
