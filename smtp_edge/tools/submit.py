@@ -25,7 +25,6 @@ TIMEOUT_S = 30.0
 """How long the server may take for the connection, and for each reply."""
 BODY = "This is a test message from `smtpmesh send`."
 _PADDING_LINE = b"x" * 70 + b"\r\n"
-_LINE_END = re.compile(rb"\r?\n")
 _QUEUED = re.compile(r"queued as (\S+)")
 _FAILURES = (OSError, ValueError, aiosmtplib.SMTPException)
 
@@ -257,7 +256,7 @@ def build_message(
 
 def end_lines_with_crlf(content: bytes) -> bytes:
     """Replace each bare LF of a message with CRLF."""
-    return _LINE_END.sub(b"\r\n", content)
+    return content.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
 
 
 def _explain(error: Exception) -> str:

@@ -10,9 +10,9 @@ therefore gets a wider form of each expression, which matches whatever the origi
     a back reference                        any text
     `{2,5}`, `{0,5}`                        `+`, `*`, because counting needs very many states
 
-The wider form is cut at each `.*`, and its parts are searched separately. The parts of many rules, such as `^subject:`,
-are then the same, and RE2 need not remember which rules have begun to match. An expression with any other construct
-has no wider form, and must be tried for every key.
+The wider form is cut at each gap outside of groups, such as `.*` or `[^@]+`, and its parts are searched separately.
+The parts of many rules, such as `^subject:`, are then the same, and RE2 need not remember which rules have begun to
+match. An expression with any other construct has no wider form, and must be tried for every key.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ SET_PATTERNS_MAX = 1000
 """Most patterns in one set. A larger set saves calls, but has more and larger states, and cannot be interrupted."""
 SET_BYTES_MAX = 8 * 1024 * 1024
 """The memory that one set may use. RE2 builds states as keys need them, and forgets all when this is used up."""
+PARTS_MAX = 4
+"""Most parts of one expression that are searched. More would name fewer candidates, but cost time for each key."""
 _ALL_BYTES = bytes(range(256))
 _TOKEN = re.compile(
     r"""
@@ -47,14 +49,17 @@ _TOKEN = re.compile(
     """,
     re.VERBOSE | re.DOTALL | re.ASCII,
 )
+_CHOICE = re.compile(r"\(\?:\(\?:(?P<branches>[^()]*)\)\)(?![*+?])(?P<rest>.*)")
+"""Matches a wider form that begins with a plain group. Such a form has no parentheses or bars that stand for bytes."""
 _ANCHORS = {"|": "|", "^": "^", "$": "$", r"\A": "^", r"\Z": "$"}
 
 
-def widen(source: str, *, verbose: bool) -> list[str]:
-    """Return patterns for RE2 that are all found in any key that a valid expression of `regex` matches.
+def widen(source: str, *, verbose: bool) -> list[list[str]]:
+    """Return lists of patterns for RE2. Any key that a valid expression of `regex` matches has one of each list.
 
     Each character of `source` stands for a byte. The list is empty if nothing is known about such keys.
     """
+    pieces = []
     parts = [""]
     ends: list[str] = []  # the text that closes each open group
     has_branches = False
@@ -69,15 +74,20 @@ def widen(source: str, *, verbose: bool) -> list[str]:
             return []
         piece = "" if is_skipped else _widen_token(token, ends)
         has_branches |= piece == "|" and not ends
-        if piece in (".*", ".+") and not ends:
-            parts.append("")
-        else:
+        pieces.append(piece)
+        if ends or not _is_gap(token, piece):
             parts[-1] += piece
-    return [".*".join(parts)] if has_branches else [part for part in parts if part]
+        else:
+            parts[-1] += piece[:-1] if piece.endswith("+") else ""
+            parts.append("")
+    if has_branches:
+        whole = "".join(pieces)
+        return [[whole] if "(" in whole else whole.split("|")]
+    return [choice for part in sorted(filter(None, parts), key=len)[-PARTS_MAX:] for choice in _split_choice(part)]
 
 
 class PatternFilter:
-    """Some results of `widen`, which are known by their positions."""
+    """Patterns from `widen`, which are known by their positions."""
 
     def __init__(self, patterns: Sequence[str]) -> None:
         self._patterns = patterns
@@ -123,6 +133,20 @@ def _compile_set(patterns: list[str]) -> Any:
     except re2.error:
         return None
     return compiled
+
+
+def _split_choice(part: str) -> list[list[str]]:
+    """Take a group of alternatives off the start of a part, because RE2 merges only the equal starts of patterns."""
+    choice = _CHOICE.fullmatch(part)
+    if choice is None:
+        return [[part]]
+    branches = choice["branches"].split("|")
+    return [branches, [choice["rest"]]] if choice["rest"] else [branches]
+
+
+def _is_gap(token: re.Match[str], piece: str) -> bool:
+    """Return True if a token, whose wider form is `piece`, matches words of any length, as `.*` and `[^@]+` do."""
+    return piece.endswith(("*", "+")) and not token["end"] and re.fullmatch(piece, "word") is not None
 
 
 def _widen_token(token: re.Match[str], ends: list[str]) -> str:

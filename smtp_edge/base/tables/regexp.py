@@ -64,8 +64,8 @@ class _Pattern:
     """One expression, or the two of the old form `/this/!/but not that/`."""
     value: str
 
-    def widen(self) -> list[str]:
-        """Return patterns for a `PatternFilter` that are all found in any key that this one matches."""
+    def widen(self) -> list[list[str]]:
+        """Return lists of patterns for a `PatternFilter`. Any key that this pattern matches has one of each list."""
         first = self.expressions[0]
         if first.negated:
             return []
@@ -81,10 +81,15 @@ class RegexpRules:
         self._rules = parse_rules(text, partial(_parse_pattern, dialect), skip)
         self._conditions = find_conditions(self._rules)
         parts = [rule.pattern.widen() for rule in self._rules]
-        numbers = {part: number for number, part in enumerate(sorted(set(chain.from_iterable(parts))))}
-        self._filter = PatternFilter(list(numbers))
+        patterns = sorted({pattern for part in chain.from_iterable(parts) for pattern in part})
+        numbers = {pattern: number for number, pattern in enumerate(patterns)}
+        self._filter = PatternFilter(patterns)
         needs = {
-            position: [frozenset({numbers[part]}) for each in (position, *conditions[-1:]) for part in parts[each]]
+            position: [
+                frozenset(numbers[pattern] for pattern in part)
+                for each in (position, *conditions[-1:])
+                for part in parts[each]
+            ]
             for position, conditions in self._conditions.items()
         }
         self._index = RuleIndex(needs)

@@ -26,6 +26,7 @@ SHAPES = {
     "words in one field": "/^Subject:.*{0} {1}/ REJECT",
     "words anywhere": r"/\b{0}\b.*\b{1}x\b/ REJECT",
     "alternatives": r"/^(From|Reply-To):.*@({0}|{1})\.(com|net)>?$/ REJECT",
+    "words to choose": "/^Subject:.*({0}|{1}x)[0-9]/ REJECT",
     "counted gaps": r"/^Subject:.{{0,60}}{0}.{{1,20}}{1}[0-9]{{2,4}}/ REJECT",
     "look-ahead": r"/^(?!X-Trusted)[\w-]+:\s*(?:re:\s*)?{0}(?=\s){1}/ REJECT",
     "back references": r"/name=(['\x22]?).*{0}\.exe\1$/ REJECT",

@@ -3,7 +3,8 @@
     python3 deploy/run.py bench wrong_files [--files zero text] [--only REGEX]
 
 The files are /dev/zero, 100 MB of text, and, below most limits, 3 MB of text and one line of 3 MB. Each command must
-end without a traceback and with little output. A refusal must come within 2 s of CPU time. The table shows the others.
+end without a traceback and with little output. A refusal must come within 2 s of CPU time. No node runs, so a
+command that has read its file may end without reaching one.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from smtp_edge.cli.shared.common import EXIT_UNREACHABLE
 from tests.support.processes.named_inputs import NamedInput, list_inputs, prepare_folder
 
 COMMAND = [sys.executable, "-m", "smtp_edge.cli"]
@@ -66,7 +68,7 @@ def main() -> None:
             for item in (item for item in list_inputs(folder, file) if re.search(arguments.only, item.name)):
                 code, used_s, output = run(item, folder, file)
                 times.append(used_s)
-                is_slow = code != 0 and used_s > REFUSAL_S_MAX
+                is_slow = code not in (0, EXIT_UNREACHABLE) and used_s > REFUSAL_S_MAX
                 has_failed = is_slow or b"Traceback" in output or len(output) > OUTPUT_BYTES_MAX
                 failures += has_failed
                 if has_failed or code == 0:

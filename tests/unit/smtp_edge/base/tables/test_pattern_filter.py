@@ -63,6 +63,8 @@ def test_the_values_are_those_of_trying_every_rule(monkeypatch: pytest.MonkeyPat
         ("regexp", "/1[[:upper:]]/", "1À"),
         ("pcre", "/^(a|b)(?1)$/", "ab"),
         ("pcre", "/a.*b|c/", "c"),
+        ("pcre", "/(a|b)?c/", "c"),
+        ("pcre", "/(a|)c[^@]+d/", "cxd"),
         ("pcre", "/a#|b(?x)/", "b"),
         ("regexp", "/^a{,2}b$/", "b"),
         ("regexp", "/^b[^a]$/m", "a\nbc\n"),
@@ -102,8 +104,8 @@ def test_all_rules_are_tried_if_re2_fails(monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_pattern_that_is_too_large_for_re2_is_tried_for_every_key(
     monkeypatch: pytest.MonkeyPatch, searches: list[bytes]
 ) -> None:
-    monkeypatch.setattr(pattern_filter, "SET_BYTES_MAX", 20_000)
-    large = "xy" * 500
+    monkeypatch.setattr(pattern_filter, "SET_BYTES_MAX", 8000)
+    large = "xy" * 200
     table = RegexpRules(f"/a/ 1\n/{large}/ 2\n/b/ 3\n/c/ 4", "pcre")
     assert table.get("c") == "4"
     assert searches == [large.encode(), b"c"]
