@@ -70,7 +70,7 @@ def widen(source: str, *, verbose: bool) -> list[list[str]]:
         is_skipped = verbose and (character.isspace() or character == "#")
         if token["unknown"] or (token["end"] and not ends):
             return []
-        if is_skipped and (token["repeat"] or character == "#"):
+        if is_skipped and (token["repeat"] or character not in " \t\n"):  # the library's other blanks are left to it
             return []
         piece = "" if is_skipped else _widen_token(token, ends)
         has_branches |= piece == "|" and not ends

@@ -27,7 +27,10 @@ LINE_BYTES_MAX = 4096
 """A command of this length ends the session."""
 RECIPIENTS_MAX = 1000
 """The most recipients of one message. Further ones get 452."""
+UNKNOWN_MAX = 100
+"""Most unknown commands in a row. A further one ends the session."""
 OK = "250 2.0.0 Ok"
+UNKNOWN = "500 5.5.1 command not recognised"
 
 HandOver = Callable[[LocalEnvelope, bytes], None]
 
@@ -48,13 +51,19 @@ class LocalSession:
     def serve(self) -> None:
         """Answer commands until QUIT or the end of the input. Raises Failure if that comes within a message."""
         self._say(f"220 {self._hostname} ESMTP smtpmesh")
+        unknown_count = 0
         while line := self._reader.readline(LINE_BYTES_MAX):
             if len(line) == LINE_BYTES_MAX:
                 self._say("421 4.5.2 line too long")
                 raise Failure(os.EX_PROTOCOL, "a command is too long")
             self._uses_crlf = line.endswith(b"\r\n")
             verb, _, argument = line.decode("utf-8", "surrogateescape").strip().partition(" ")
-            self._say(self._answer(verb.upper(), argument.strip()))
+            reply = self._answer(verb.upper(), argument.strip())
+            unknown_count = unknown_count + 1 if reply == UNKNOWN else 0
+            if unknown_count > UNKNOWN_MAX:
+                self._say("421 4.7.0 too many unknown commands")
+                raise Failure(os.EX_PROTOCOL, "the input is not SMTP")
+            self._say(reply)
             if verb.upper() == "QUIT":
                 return
 
@@ -84,7 +93,7 @@ class LocalSession:
                 return "252 2.5.2 send some mail, I will try my best"
             case "QUIT":
                 return "221 2.0.0 Bye"
-        return "500 5.5.1 command not recognised"
+        return UNKNOWN
 
     def _take_address(self, keyword: str, argument: str) -> str:
         """Record the sender or a recipient, as `keyword` says with FROM or TO, and return the reply."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from click.testing import CliRunner
 
 from smtp_edge.cli import cli
 from smtp_edge.cli.mail.local_message import Failure, prepare_message
+from smtp_edge.cli.mail.local_session import LocalSession
 from smtp_edge.cli.mail.suppression_files import parse_file
 from smtp_edge.sinks.api import MatchList, Tables
 from smtp_edge.tools.resend_list import LineError, parse_line
@@ -93,6 +95,13 @@ def test_sendmail_refuses_a_huge_header_and_takes_a_huge_body() -> None:
     with pytest.raises(Failure, match="the header is too large"):
         prepare_message(lines + b"\nhello\n", "ann@example.org", "", "mx1")
     assert len(prepare_message(b"Subject: a\n\n" + lines, "ann@example.org", "", "mx1")[0]) > len(lines)
+
+
+def test_a_local_session_ends_if_its_input_is_not_smtp() -> None:
+    replies = io.BytesIO()
+    with pytest.raises(Failure, match="not SMTP"):
+        LocalSession(io.BytesIO(b"hello\n" * 1000), replies, "", print).serve()
+    assert replies.getvalue().count(b"500 ") == 100
 
 
 def test_a_mistake_in_a_table_quotes_little(tmp_path: Path) -> None:

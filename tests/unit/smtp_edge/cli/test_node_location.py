@@ -75,10 +75,10 @@ def test_a_console_that_starts_before_its_node_uses_the_socket_once_it_exists(se
 def test_a_user_who_may_not_read_the_configuration_is_told_to_use_sudo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
-    def refuse(_path: Path) -> str:
+    def refuse(*_: object) -> bytes:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    monkeypatch.setattr(Path, "read_bytes", refuse)
+    monkeypatch.setattr("smtp_edge.config.toml_file.read_limited", refuse)
     result = CliRunner().invoke(cli, [*command, "--config", str(tmp_path / "node.toml")])
     assert (result.exit_code, "Permission denied; use sudo" in result.stderr) == (78, True)

@@ -55,6 +55,7 @@ def test_the_values_are_those_of_trying_every_rule(monkeypatch: pytest.MonkeyPat
         ("pcre", "/^(?-i)[^a]$/", "A"),
         ("pcre", "/a b # c/x", "ab"),
         ("pcre", "/(?x)a b/", "ab"),
+        ("pcre", "/àb/x", "àb"),
         ("pcre", "/^a +$/x", "aa"),
         ("pcre", r"/^(a+)-\1$/", "aa-aa"),
         ("pcre", r"/^(?!(a)b)a\101$/", "aA"),
