@@ -26,10 +26,9 @@ from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from gossip.limited_file import read_limited
 from router.addresses import canonical_domain
 from smtp_edge.base.runtime.batched_calls import run_batched
-from smtp_edge.config.text_files import explain_pem
+from smtp_edge.config.text_files import explain_pem, read_pem
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHashParameters
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.message.fields import Field
@@ -219,7 +218,7 @@ def covers(domain: str, name: str) -> bool:
 def load_key(path: Path) -> RSAPrivateKey | Ed25519PrivateKey:
     """Load a private key. Raises ValueError or OSError."""
     try:
-        key = load_pem_private_key(read_limited(path), password=None)
+        key = load_pem_private_key(read_pem(path), password=None)
     except (ValueError, TypeError) as error:
         raise ValueError(f"{path} {explain_pem(path) or 'is not an unencrypted private key in PEM format'}") from error
     if not isinstance(key, RSAPrivateKey | Ed25519PrivateKey):
