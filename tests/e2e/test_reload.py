@@ -287,7 +287,9 @@ def test_certificates_and_users_are_read_again(cluster: Cluster) -> None:
         answer = reload(relay)
         assert answer["applied"] == ["listener[smtp].certificate (content)", "listener[smtp].auth_users (content)"]
         assert shown_certificate(port, cluster.directory / "clients.crt") != before
-        assert old.login("sue", "one")[0] == 235  # as it began
+        with pytest.raises(smtplib.SMTPAuthenticationError):  # an open session does not keep the former password
+            old.login("sue", "one")
+        assert old.login("sue", "two")[0] == 235
     with dial(port) as new:
         new.starttls(context=context)
         with pytest.raises(smtplib.SMTPAuthenticationError):
