@@ -31,6 +31,20 @@ tests:
       exp_annotations:
         summary: 'overloaded: mx1'
         description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#overloaded says what to do.'
+- name: SmtpmeshAllDrained
+  interval: 1m
+  input_series:
+  - {series: 'smtpmesh_finding{cause="all-drained",subject="cluster",level="critical",instance="mx1"}', values: '1x90'}
+  alert_rule_test:
+  - {eval_time: 9m, alertname: SmtpmeshAllDrained, exp_alerts: []}
+  - {eval_time: 9m, alertname: SmtpmeshFinding, exp_alerts: []}
+  - eval_time: 15m
+    alertname: SmtpmeshAllDrained
+    exp_alerts:
+    - exp_labels: {severity: critical, cause: all-drained, subject: cluster, level: critical}
+      exp_annotations:
+        summary: 'all-drained: cluster'
+        description: 'smtpmesh health --everywhere has the details; smtpmesh docs on-call#all-drained says what to do.'
 - name: SmtpmeshDiskFullSoon
   interval: 1m
   input_series:
@@ -392,6 +406,7 @@ tests:
   alert_rule_test:
   - {eval_time: 14h, alertname: SmtpmeshDown, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshRefusesMail, exp_alerts: []}
+  - {eval_time: 14h, alertname: SmtpmeshAllDrained, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshDiskFullSoon, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshMailWaits, exp_alerts: []}
   - {eval_time: 14h, alertname: SmtpmeshQueueGrows, exp_alerts: []}
