@@ -19,6 +19,14 @@ def _no_public_authorities() -> Iterator[None]:
 
 
 @pytest.fixture(scope="package", autouse=True)
+def _quick_writers() -> Iterator[None]:
+    """Do not wait for the rest of a file that a test has shortened."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("smtp_edge.base.runtime.watched_files.REWRITE_S", 0.01)
+        yield
+
+
+@pytest.fixture(scope="package", autouse=True)
 def _patient_admin_calls() -> Iterator[None]:
     """Give admin calls as much time as other waits."""
     with pytest.MonkeyPatch.context() as patch:

@@ -11,6 +11,7 @@ The node asks each `FileOwner` for its values and checks them every few seconds 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -28,8 +29,12 @@ Version = tuple[tuple[int, ...], ...]
 
 RETRY_S = 30.0
 """The time after which files that could not be used are read again although they have not changed."""
-EMPTY_S = 2.0
-"""The time for which an emptied file is taken to be in the middle of being rewritten, as by `command > file`."""
+REWRITE_S = 2.0
+"""The longest wait for a file that has become shorter in place, because `command > file` may still be writing it.
+
+With a higher value, slower writers are covered, but mail waits longer after a line has been deleted.
+"""
+REWRITE_POLL_S = 0.02
 
 
 class Watched(Generic[T]):
@@ -80,12 +85,8 @@ class Watched(Generic[T]):
         return self.value
 
     def begin_reading(self) -> bool:
-        """Begin to read the files if they have changed, and return True if they are being read.
-
-        A file that has only just been emptied is not read yet, because an empty table would refuse mail for good.
-        """
-        version = self.find_version()
-        if self._reading is None and version != self._loaded and not any(map(_is_just_emptied, version)):
+        """Begin to read the files if they have changed, and return True if they are being read."""
+        if self._reading is None and self.find_version() != self._loaded:
             self._reading = asyncio.create_task(self._read())
         return self._reading is not None
 
@@ -111,9 +112,17 @@ class Watched(Generic[T]):
         """Return True while `smtpmesh apply` has replaced only some files of a folder above one of these files."""
         return any(os.path.exists(folder / REPLACING_FILE) for path in self.paths for folder in path.parents)
 
+    async def _wait_for_writer(self) -> None:
+        """Wait while a file may be half written, because its missing lines would refuse mail and logins for good."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REWRITE_S):
+                while any(map(_is_being_rewritten, self._loaded, self.find_version())):  # noqa: ASYNC110
+                    await asyncio.sleep(REWRITE_POLL_S)
+
     async def _read(self) -> None:
         """Build the value again in a thread. If that fails, keep the old value and set `fault`."""
         try:
+            await self._wait_for_writer()
             if await asyncio.to_thread(self._is_being_replaced):
                 return
             self._loaded = await asyncio.to_thread(self.find_version)
@@ -168,11 +177,14 @@ def read_file_version(path: Path) -> tuple[int, ...]:
     return status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino
 
 
-def _is_just_emptied(version: tuple[int, ...]) -> bool:
-    if not version:
+def _is_being_rewritten(before: tuple[int, ...], now: tuple[int, ...]) -> bool:
+    """Return True if a file has just become shorter without being replaced."""
+    if not before or not now:
         return False
-    _, changed_ns, size_bytes, _ = version
-    return size_bytes == 0 and abs(time.time() - changed_ns / 1e9) < EMPTY_S
+    _, _, bytes_before, inode_before = before
+    _, changed_ns, size_bytes, inode = now
+    is_recent = abs(time.time() - changed_ns / 1e9) < REWRITE_S
+    return is_recent and inode == inode_before and size_bytes < bytes_before
 
 
 def _describe(error: BaseException) -> str:

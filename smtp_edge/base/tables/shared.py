@@ -45,6 +45,8 @@ class SharedTable(Generic[T]):
 
     def load(self) -> tuple[T, list[str]]:
         """Return the file's present content, and warnings about doubtful lines. Blocks. Raises OSError, TableError."""
+        if self.path.is_fifo():  # opening it could block for ever
+            raise TableError(f"{self.path} is a pipe, but a table must be a file that can be read again")
         with self._lock:
             version = read_file_version(self.path)
             raw = read_table(self.path)

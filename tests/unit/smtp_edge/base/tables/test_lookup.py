@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 import threading
 from pathlib import Path
@@ -116,15 +117,40 @@ def test_a_list_file_passes_on_the_warnings_of_its_tables(tmp_path: Path) -> Non
     assert "line 2" in MatchList([f"{tmp_path}/list"], "domains").watched_files[0].warning
 
 
-async def test_a_file_that_was_just_emptied_for_rewriting_keeps_its_content(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("written", ["", "a new\n"], ids=["emptied", "half written"])
+async def test_a_look_up_waits_while_a_file_is_rewritten_in_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str
 ) -> None:
-    monkeypatch.setattr(watched_files, "EMPTY_S", 3600)
+    monkeypatch.setattr(watched_files, "REWRITE_S", 3600)
+    tables = Tables(write(tmp_path, "hash", "a old\nb old\n"))
+    write(tmp_path, "hash", written)
+    answer = asyncio.ensure_future(tables.lookup("b"))
+    await asyncio.wait([answer], timeout=0.1)
+    write(tmp_path, "hash", "a new\nb new\n")
+    assert await answer == "new"
+
+
+async def test_a_file_that_stays_shorter_applies(tmp_path: Path) -> None:
     tables = Tables(write(tmp_path, "hash", "a old"))
     write(tmp_path, "hash", "")
-    assert await tables.lookup("a") == "old"
-    monkeypatch.setattr(watched_files, "EMPTY_S", 0)
     assert await tables.lookup("a") is None
+
+
+async def test_a_shorter_file_that_is_renamed_into_place_applies_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watched_files, "REWRITE_S", 3600)
+    name = write(tmp_path, "hash", "a old")
+    tables = Tables(name)
+    (tmp_path / "next").write_text("")
+    (tmp_path / "next").rename(name.removeprefix("hash:"))
+    assert await tables.lookup("a") is None
+
+
+def test_a_pipe_is_refused_as_a_table(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "table")
+    with pytest.raises(ValueError, match="is a pipe"):
+        Tables(f"hash:{tmp_path / 'table'}")
 
 
 @pytest.mark.slow
