@@ -20,7 +20,7 @@ def test_only_the_verdicts_in_the_table_are_explained() -> None:
 
 def test_the_wide_table_has_the_room() -> None:
     answer = pb.GetRoutesResponse(node_name="mx1", database_root="12ab")
-    answer.routes.add(class_id="default").next_hops.add(hop="peer:b", label="b", verdict="chosen", gain=7)
+    answer.routes.add(class_id="default").next_hops.add(hop="peer:b", label="b", verdict="outranked", gain=7)
     title, _, _, head, row = show_routes(answer, wide=True).splitlines()[:5]
     assert (title, head.split()[-2], row.split()[-1]) == ("routing table of mx1, database 12ab", "room", "7")
 
