@@ -25,9 +25,10 @@ from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
 from router.choice.tier import Tier
 from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX
-from router.decision import PEER, Hop, Rule
-from router.explain.advertised import read_condition
+from router.decision import PEER, Hop, HopState, Rule
+from router.explain.advertised import merge_conditions, read_condition
 from router.explain.candidates import Candidates, add_condition, add_site
+from router.explain.causes import Causes
 from router.explain.closed_exits import ClosedExits, find_closed
 from router.explain.conditions import HopConditions
 from router.explain.outlook import PERIOD_S, Account, ClassDemand, estimate_capacities, forecast_period
@@ -40,6 +41,7 @@ from router.limits.limiter import Limiter
 from router.limits.presence import name_machine
 from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
+from router.links.fault_list import OTHER_CLASS
 from router.links.measured_link import MeasuredLink
 from router.planning.flow import compute_bound, find_paths
 from router.planning.topology import Arc, by_ends, without_backups
@@ -66,6 +68,7 @@ class Explanations:
     adjacency: Adjacency
     backlogs: Backlogs
     conditions: HopConditions
+    causes: Causes
     sites: Sites
     limits: ClusterLimits
     chooser: NextHopChooser
@@ -274,8 +277,9 @@ class Explanations:
         loaded_nodes = sorted(at or serving)
         successors = set(at) - hypothesis.relays_down or serving
         drained = {self.node_id} if self.views.draining else set()
-        accounts = dict(self._list_accounts(now, period_s, serving, dead=()))
-        accounts_then = dict(self._list_accounts(now, period_s, serving, dead=hypothesis.relays_down))
+        spent = dict.fromkeys(self._list_spent_elsewhere(), Account(budget=0, is_spent=True))
+        accounts = spent | dict(self._list_accounts(now, period_s, serving, dead=()))
+        accounts_then = spent | dict(self._list_accounts(now, period_s, serving, dead=hypothesis.relays_down))
 
         def prepare(class_id: str) -> Callable[[], ClassDemand]:
             """Capture a class's links now, and return a function that builds its forecast's input in any thread."""
@@ -386,9 +390,24 @@ class Explanations:
             rate_mps = min((rate_share * pace.cluster_mps for pace in limiter.paces), default=math.inf)
             wall = now + limiter.wall_offset_s
             budgets = (math.floor(quota_share * quota.estimate_budget(wall, period_s)) for quota in limiter.quotas)
-            account = Account(rate_mps, min(budgets, default=math.inf), tuple(rank_users(hop_id, standby[hop_id])))
+            budget = 0 if limiter.rate.is_exhausted else min(budgets, default=math.inf)
+            account = Account(rate_mps, budget, tuple(rank_users(hop_id, standby[hop_id])), limiter.is_quota_spent)
             if account != Account():
                 yield link.hop, account
+
+    def _list_spent_elsewhere(self) -> list[Hop]:
+        """Return the smart hosts that only other nodes use, and whose quota is used up. Its renewal is not known."""
+        hop_ids = {hop_id for class_id in self.views.classes for hop_id in self.causes.list_hosts(class_id)}
+        hops = map(Hop.parse, hop_ids)
+        return [hop for hop in hops if self._judge_remote(hop, OTHER_CLASS) is HopState.OUT_OF_QUOTA]
+
+    def _judge_remote(self, hop: Hop, class_id: str) -> HopState:
+        """Return the state of a smart host at the other running nodes; unknown if this node's own link is in use."""
+        own = self.adjacency.get(hop)
+        if own is not None and own.usable:
+            return HopState.UNKNOWN
+        links = (link for node, link in self.causes.list_users(hop) if is_live_peer(node, self.views.snapshot))
+        return merge_conditions(links, class_id)
 
     def _list_no_transit(self, class_id: str) -> frozenset[str]:
         """Return the other nodes that take no mail of a class from their peers."""

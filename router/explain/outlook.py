@@ -30,6 +30,8 @@ class Account:
     """The messages that the quotas allow within the period."""
     standby: tuple[str, ...] = ()
     """The node ids of the members on standby, in the order in which they replace direct users that fail."""
+    is_spent: bool = False
+    """Whether a quota is used up now. It may be renewed within the period."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +118,7 @@ def _share_rates(
     """Forecast each class at one moment, dividing an account's rate among the classes if they would exceed it."""
     capacities = [estimate_capacities(item.arcs, accounts) for item in classes]
     parts = [dict(rates) for _ in classes]
+    spent = {hop for hop, account in accounts.items() if account.is_spent}
     while True:  # each round but the last divides the rate of one more account, which is then never exceeded
         forecasts = [
             forecast(
@@ -127,6 +130,7 @@ def _share_rates(
                 capacities_mps=capacity,
                 limits_mps=part,
                 list_exclusions=item.list_exclusions,
+                spent=spent,
             )
             for item, capacity, part in zip(classes, capacities, parts, strict=True)
         ]

@@ -106,11 +106,13 @@ def forecast(
     capacities_mps: Mapping[Hop, float] | None = None,
     limits_mps: Mapping[Hop, float] | None = None,
     list_exclusions: ListExclusions | None = None,
+    spent: Collection[Hop] = (),
 ) -> Forecast:
     """Forecast one class. `arcs` are its current links, and `demand_mps` is what clients submit, by node id.
 
     The clients of nodes that fail turn in equal parts to the remaining `relays`, by default those in `demand_mps`.
     `capacities_mps` replaces the exits' measured capacities, and `limits_mps` is the most that the class gets of some.
+    The `spent` exits have used up a quota, and so are no way out now.
     """
     remaining = [arc for arc in arcs if _survives(arc, hypothesis)]
     demand = _move_clients(demand_mps, relays or demand_mps.keys(), hypothesis.relays_down)
@@ -131,7 +133,7 @@ def forecast(
             for hop, mps in sorted(capacities.items())
         ),
         transfers=tuple(sorted(transfers)),
-        stranded=_list_stranded(remaining, demand, peer_paths),
+        stranded=_list_stranded([arc for arc in remaining if arc.hop not in spent], demand, peer_paths),
     )
 
 

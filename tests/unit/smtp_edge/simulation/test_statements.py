@@ -70,6 +70,19 @@ def test_a_forecast_names_the_mail_that_loses_its_way_even_while_nobody_sends(me
     assert describe_detour(route) == "this node sends mail through hq, because it has no link to main"
 
 
+def test_a_host_without_quota_is_no_way_out(mesh):
+    mesh.host("main", limits=["3/day"])
+    mesh.host("spare", cost=10)
+    mesh.relay("gw", exits=["main", "spare"])
+    mesh.relay("b")
+    mesh.load("b", 1, since=5, until=13, even=True)
+    mesh.run(60)
+    for node in ("gw", "b"):
+        (route,) = ask_for(mesh, "WhatIf", node, load_mps=1).classes
+        assert {item.hop: item.share for item in route.now.exits} == {"host:main": 0, "host:spare": 1}
+        assert forecast(mesh, node, "host:spare") == ["mail of default would have no way out from b and gw"]
+
+
 def test_a_forecast_says_that_the_last_node_turns_all_clients_away(mesh):
     mesh.host("main")
     mesh.relay("a", exits=["main"])
