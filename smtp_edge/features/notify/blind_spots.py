@@ -70,6 +70,8 @@ def _replaces(worse: Alert, alert: Alert) -> bool:
     """Return True if `health` would show the trouble of `alert` only as a part of `worse`."""
     if alert.cause == Cause.MAIL_WAITS:
         return alert.subject in worse.routes
+    if alert.cause == Cause.HOST_DRAINED:  # an order is blamed only while nothing else stops its routes
+        return worse.cause != alert.cause and not set(alert.routes).isdisjoint(worse.routes)
     if alert.cause == Cause.MAIL_REFUSED:  # all nodes share its incident
         return worse.cause in HIDDEN_BY[alert.cause]
     is_alike = worse.node == alert.node if alert.cause in NAME_NO_CAUSE else worse.subject == alert.subject

@@ -39,6 +39,16 @@ CASES = {
     "the mailbox": (replace(CERTIFICATE, cause="canary-mailbox", subject="canary"), AWAY, False),
     "slow mail at a host that is down": (replace(DOWN, cause="throttled"), look(alerts=[DOWN]), True),
     "late mail without a way out": (replace(FILLING, cause="mail-waits", subject="default"), look(alerts=[DOWN]), True),
+    "a drain of a host whose node has stopped": (
+        replace(DOWN, cause="host-drained"),
+        look(alerts=[replace(STOPPED, routes=("default",))]),
+        True,
+    ),
+    "a drain while other mail is stopped": (
+        replace(DOWN, cause="host-drained"),
+        look(alerts=[replace(STOPPED, routes=("news",))]),
+        False,
+    ),
     "mail that a host refuses at another node": (
         replace(STOPPED, cause="mail-refused", subject="a"),
         look(alerts=[replace(DOWN, cause="sender-refused")]),
