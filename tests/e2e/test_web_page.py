@@ -417,7 +417,7 @@ def test_a_link_that_is_down_names_its_node_and_an_empty_day_is_not_claimed_besi
       const { showWorst } = await import("./findings.js");
       const { dayChart } = await import("./drawings.js");
       const finding = { cause: "link-down", subject: "ses", level: "critical", nodes: ["mx2"], waiting: 0 };
-      const shown = [showWorst({ findings: [finding], stops: [] }), dayChart({ periods: [] }, true)];
+      const shown = [showWorst({ findings: [finding], stops: [] }), dayChart({ periods: [], missing: [] }, true)];
       return shown.map(item => JSON.stringify(item));
     }""")
     assert "Link down: from mx2 to ses" in texts[0]

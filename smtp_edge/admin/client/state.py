@@ -93,7 +93,7 @@ class Totals:
     clients_mps: Figure
     delivered_mps: Figure
     failed_mps: Figure
-    waiting: int
+    waiting: Figure
     held: Figure
     oldest_s: int
     relays: int
@@ -305,13 +305,15 @@ def _build_totals(
     present = [relay for relay in relays if relay.present]
     lacks = tuple(sorted(unknown))
     unasked = tuple(relay.name for relay in present if not relay.asked)
+    absent = [relay for relay in relays if not relay.present]
+    away = tuple(relay.name for relay in absent if relay.listed or relay.waiting)
     attempts = [key for key in rates if key.hop and key.class_id != EVENTS_CLASS]
     return Totals(
         clients_mps=Figure(round(sum(relay.clients_mps for relay in present), 1), () if unasked else lacks),
         delivered_mps=Figure(round(sum(provider.mps.value for provider in of_mail), 1), lacks),
         failed_mps=Figure(round(sum(rates[key] for key in attempts if key.outcome != "accepted"), 1), lacks),
-        waiting=sum(relay.waiting for relay in present),
-        held=Figure(sum(relay.held for relay in present), unasked),
+        waiting=Figure(sum(relay.waiting for relay in present), away),
+        held=Figure(sum(relay.held for relay in present), unasked + away),
         oldest_s=max((relay.oldest_s for relay in present), default=0),
         relays=sum(relay.listed for relay in relays),
         relays_in_use=sum(relay.status.tone != "bad" and not relay.draining for relay in present),

@@ -1,7 +1,7 @@
 // The chart of the last 24 hours.
 
 import { h } from "./dom.js";
-import { number, time } from "./format.js";
+import { none, number, time } from "./format.js";
 import { empty, toneOf } from "./widgets.js";
 
 const SERIES = ["delivered", "deferred", "bounced", "refused"].map(name => [name, toneOf(name)]);
@@ -14,7 +14,8 @@ export const hasMail = report => report.periods.some(({ volumes }) => SERIES.som
 
 /** Draw one stacked bar for each period of the last 24 hours. `isBusy` says that mail has come since the report. */
 export function dayChart(report, isBusy) {
-  if (!hasMail(report)) return empty(isBusy ? "The first mail is being counted." : "No mail was handled in the last 24 hours.");
+  const idle = none("No mail was handled in the last 24 hours", report.missing);
+  if (!hasMail(report)) return empty(isBusy ? "The first mail is being counted." : idle);
   const periods = report.periods.map(period => ({ at: period.start_unix_s, ...period.volumes }));
   const sum = (period, series) => series.reduce((total, [name]) => total + period[name], 0);
   const most = Math.max(0, ...periods.map(period => sum(period, SERIES)));

@@ -64,7 +64,8 @@ function nameCause(group) {
 /** Return a reason without a beginning that repeats its heading, as "unreachable: c" does "Node unreachable: c". */
 function previewReason({ cause, subject, reason }) {
   const repeated = `${cause.split("-").at(-1)}: ${subject}`;
-  return (reason.startsWith(repeated) ? reason.slice(repeated.length).trim() : reason).replaceAll("`", "");
+  const isRepeated = `${reason} `.startsWith(`${repeated} `); // "unreachable: c-1" names a worker
+  return (isRepeated ? reason.slice(repeated.length).trim() : reason).replaceAll("`", "");
 }
 
 function showGroup(group, effects) {

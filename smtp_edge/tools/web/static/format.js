@@ -11,6 +11,9 @@ export function figure({ value, lacks }, unit = "") {
   return value ? `at least ${number(value)}${unit}` : "unknown";
 }
 
+/** Return the sentence that nothing was found, which holds only for the nodes that are not `missing`. */
+export const none = (text, missing) => `${text}${missing.length ? " on the nodes that answered" : ""}.`;
+
 export const percent = share => `${number(100 * share)}%`;
 
 /** Format an availability or a reliability. */

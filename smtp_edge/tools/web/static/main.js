@@ -162,7 +162,7 @@ function showMenuItem(name) {
   if (name === "mail" && !cluster?.is_sandbox) return null;
   const counts = cluster && {
     overview: [listProblems(cluster).length, LEVEL_TONES[cluster.findings[0]?.level]],
-    queue: [cluster.totals.waiting + cluster.totals.held.value, "dim"],
+    queue: [cluster.totals.waiting.value + cluster.totals.held.value, "dim"],
     nodes: [cluster.missing.length, "bad"],
   };
   const [value, tone] = counts?.[name] ?? [];

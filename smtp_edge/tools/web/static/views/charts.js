@@ -3,7 +3,7 @@
 import { get, go } from "../api.js";
 import "../chart.js";
 import { h } from "../dom.js";
-import { bound, count, minute, names, number, period, time } from "../format.js";
+import { bound, count, minute, names, none, number, period, time } from "../format.js";
 import { card, empty, link, rangeTabs } from "../widgets.js";
 
 export const title = "Charts";
@@ -19,7 +19,7 @@ export function show({ query, data }) {
   const current = query.range ?? "week";
   return [
     rangeTabs("charts", query, "Recent mail"),
-    data && !data.providers.length && empty(`No provider had mail in the last ${current}.`),
+    data && !data.providers.length && empty(none(`No provider had mail in the last ${current}`, data.missing)),
     data?.providers.length > 0 && [
       h("p.dim", "The delay counts from acceptance at the first node. Outages are shaded. Click a bar to list its mail."),
       data.providers.map(provider => showCharts(provider, data)),

@@ -24,7 +24,7 @@ export function show({ query, data }) {
         ["Provider", row => providerLink(row.name), "name"],
         ["Last day", row => showAvailability(row.day)],
         ["Last week", row => showAvailability(row.week)],
-      ], "No node has observed a provider yet.")),
+      ], `No node ${data.missing.length ? "that answered " : ""}has observed a provider yet.`)),
   ];
 }
 

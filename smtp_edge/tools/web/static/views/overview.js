@@ -3,7 +3,7 @@
 import { address, get } from "../api.js";
 import { dayChart, dayLegend, hasMail } from "../drawings.js";
 import { h } from "../dom.js";
-import { duration, figure, names, number } from "../format.js";
+import { duration, figure, names } from "../format.js";
 import { showGraph } from "../graph.js";
 import { showSandbox } from "../sandbox.js";
 import { card, empty, link, moment, tile } from "../widgets.js";
@@ -44,15 +44,16 @@ export function show({ cluster, query, data, memory }) {
 const showLack = missing => missing?.length > 0 && `The records of ${names(missing.map(it => it.name))} are missing.`;
 
 function showTotals({ totals, exits }) {
-  const { failed_mps: failed } = totals;
+  const { failed_mps: failed, waiting } = totals;
   const failures = failed.lacks.length && !failed.value
     ? `no rates of ${names(failed.lacks)}` : `${figure(failed)} failed attempts/s`;
   const lost = exits.filter(exit => !exit.relays.length).map(exit => exit.name);
-  const oldest = totals.waiting ? `the oldest for ${duration(totals.oldest_s)}` : "nothing waits";
+  const idle = waiting.lacks.length ? `no count of ${names(waiting.lacks)}` : "nothing waits";
+  const oldest = waiting.value ? `the oldest for ${duration(totals.oldest_s)}` : idle;
   return h("div.tiles",
     tile("Accepted", figure(totals.clients_mps, "/s"), "from clients"),
     tile("Delivered", figure(totals.delivered_mps, "/s"), failures),
-    tile("Waiting", number(totals.waiting), oldest, address("queue", { state: "waiting" })),
+    tile("Waiting", figure(waiting), oldest, address("queue", { state: "waiting" })),
     tile("Held", figure(totals.held), "until released", address("queue", { state: "held" })),
     tile("Nodes", `${totals.relays_in_use} of ${totals.relays}`, "accept mail", address("nodes")),
     totals.hosts > 0 &&

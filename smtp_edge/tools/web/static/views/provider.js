@@ -7,7 +7,7 @@ import { explainNoScore, latency, number, score } from "../format.js";
 import { badge, card, detail, facts, link, moment, rangeTabs, showStatus, table, tile, usage } from "../widgets.js";
 import { showCharts } from "./charts.js";
 import { showOutages } from "./outages.js";
-import { describeProvider, showRate } from "./providers.js";
+import { describeProvider, showDelivered, showRate } from "./providers.js";
 
 export const title = "Provider";
 export const refreshSeconds = query => (query.range === "week" ? 60 : 15);
@@ -28,7 +28,7 @@ export function show({ cluster, query, data }) {
     data && [
       h("div.tiles", available("day"), available("week"),
         tile("Delivered now", showRate(exit), exit?.latency_s > 0 && `answers in ${latency(exit.latency_s)}`),
-        tile("Recipients in 24 hours", number(provider.delivered), `${number(provider.overflow)} as overflow`,
+        tile("Recipients in 24 hours", showDelivered(provider), `${number(provider.overflow)} as overflow`,
           address("search", { via: name, status: "delivered", since: "24h" }))),
       rangeTabs("provider", query),
       data.charts.providers.filter(it => it.name === name).map(it => showCharts(it, data.charts, "Charts")),

@@ -13,6 +13,8 @@ export const nameOf = exit => (exit.direct ? "mx" : exit.name);
 
 export const showRate = exit => (exit ? figure(exit.mps, "/s") : "0/s");
 
+export const showDelivered = ({ delivered, lacks }) => figure({ value: delivered, lacks });
+
 /** Collect what is known of a provider. One that was removed from the configuration has only a history. */
 export function describeProvider(name, cluster, data) {
   const find = rows => rows?.find(row => row.name === name);
@@ -22,6 +24,7 @@ export function describeProvider(name, cluster, data) {
     status: exit?.status ?? { text: "no node uses it", tone: "dim" },
     availability: find(data?.outages.availability),
     delivered: find(data?.day.providers)?.count ?? 0,
+    lacks: data?.day.missing.map(node => node.name) ?? [],
     overflow: find(data?.day.overflow)?.count ?? 0,
   };
 }
@@ -29,7 +32,7 @@ export function describeProvider(name, cluster, data) {
 export function show({ cluster, data }) {
   const names = new Set([...cluster.exits.map(nameOf), ...(data?.day.providers ?? []).map(row => row.name)]);
   const delivered = row => [
-    meter(row.delivered / (data.day.total.delivered || 1), number(row.delivered)),
+    meter(row.delivered / (data.day.total.delivered || 1), showDelivered(row)),
     detail(row.overflow > 0 && `${number(row.overflow)} as overflow`),
   ];
   return card("All providers", AVAILABILITY_NOTE, table([...names].map(name => describeProvider(name, cluster, data)), row => row.name, [

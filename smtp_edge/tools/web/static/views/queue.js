@@ -3,7 +3,7 @@
 import { address, get, go, redraw, refresh } from "../api.js";
 import { QUEUE_ACTIONS, changeQueue } from "../dialogs.js";
 import { h } from "../dom.js";
-import { count, duration, figure, nameRoute, number, secondsUntil, sentence } from "../format.js";
+import { count, duration, figure, nameRoute, none, number, secondsUntil, sentence } from "../format.js";
 import {
   button, card, choiceField, deliveryBadge, detail, envelope, filters, link, meter, notice, readForm, table, tabs,
   textField,
@@ -35,7 +35,8 @@ function showList({ cluster, query, data, memory }) {
   const isFiltered = Object.keys(filter).length > 0;
   memory.picks ??= new Map();
   const choices = values => [["", "Any"], ...values.map(value => [value, nameRoute(value)])];
-  const totals = `${number(cluster.totals.waiting)} waiting and ${figure(cluster.totals.held)} held in the cluster`;
+  const { waiting, held } = cluster.totals;
+  const totals = `${figure(waiting)} waiting and ${figure(held)} held in the cluster`;
   return [
     h("div", { oninput: event => noteTyping(memory, event.target.form) }, filters("queue", "Filter",
       textField(query, "from", "Sender", "address or domain", "wide"),
@@ -59,7 +60,7 @@ function showList({ cluster, query, data, memory }) {
         ["Why it waits", showReason, "text"],
         ["Node", row => row.node, "tight"],
         ["Age", row => duration(-secondsUntil(row.received_at)), "number"],
-      ], isFiltered ? "No queued mail matches." : "No mail is queued."),
+      ], none(isFiltered ? "No queued mail matches" : "No mail is queued", data.missing)),
       h("footer", h("span", totals), query.after && link("First page", "queue", filter),
         data.after && link("Next page", "queue", { ...filter, after: data.after }))),
   ];
@@ -137,7 +138,7 @@ function showActions(filter, memory) {
   return [button("Clear selection", clear), offer("all mail", action => changeQueue(action, { filter, all: true }, clear))];
 }
 
-function showShape(by, { bounds_s: bounds, rows }) {
+function showShape(by, { bounds_s: bounds, rows, missing }) {
   const filter = name => (by === "class" ? { class: name } : by === "sender" ? { from: name } : { to: name });
   const used = Math.max(0, ...rows.map(row => row.counts.findLastIndex(Boolean) + 1));
   const ages = [...bounds.map(bound => `Up to ${duration(bound)}`), "Older"].slice(0, used);
@@ -145,5 +146,5 @@ function showShape(by, { bounds_s: bounds, rows }) {
     [GROUPS[by], row => link(row.name, "queue", filter(row.name)), "name text"],
     ["Deliveries", row => meter(row.total / rows[0].total, number(row.total))],
     ...ages.map((age, index) => [age, row => row.counts[index] > 0 && number(row.counts[index]), "number"]),
-  ], "No mail is queued."));
+  ], none("No mail is queued", missing)));
 }

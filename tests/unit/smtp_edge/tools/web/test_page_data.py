@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from smtp_edge.admin.client.health import NodeState
 from smtp_edge.admin.client.rates import Key
 from smtp_edge.admin.client.sample import Sample
@@ -45,7 +47,8 @@ def test_the_totals_of_mail_omit_delivery_events() -> None:
     seen = sample(link("mx1", name))
     seen.relays["mx1"].queue.classes.add(class_id=name, count=5, oldest_s=900)
     totals = build_page(seen, {Key("mx1", name, f"host:{name}", end): 4.0 for end in ("accepted", "timeout")})["totals"]
-    assert [totals[key] for key in ("waiting", "oldest_s", "delivered_mps", "failed_mps")] == [0, 0, exact(0), exact(0)]
+    assert totals["oldest_s"] == 0
+    assert [totals[key] for key in ("waiting", "delivered_mps", "failed_mps")] == [exact(0)] * 3
 
 
 def test_flows_name_relays_and_smart_hosts_and_only_what_was_accepted() -> None:
@@ -86,6 +89,15 @@ def test_a_provider_that_has_left_with_its_node_is_shown_as_lost():
         ("beta", "has no reachable node"),
     ]
     assert (page["totals"]["hosts_in_use"], page["totals"]["hosts"]) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("state", "count", "lacks"), [("unreachable", 0, ("mx2",)), ("left", 5, ("mx2",)), ("left", 0, ())]
+)
+def test_the_queue_of_a_node_that_is_away_is_unknown(state, count, lacks):
+    nodes = [node("mx1", "this node"), node("mx2", state, waiting=[pb.ClassBacklog(count=count)])]
+    totals = build_page(Sample(100.0, "mx1", nodes, [], {"mx1": answers("mx1")}), {})["totals"]
+    assert totals["waiting"] == totals["held"] == {"value": 0, "lacks": lacks}
 
 
 def test_the_rates_of_a_node_that_cannot_be_asked_are_unknown():
@@ -138,7 +150,7 @@ def test_a_backlog_has_a_forecast_unless_its_route_has_no_way_out() -> None:
 def test_deferred_mail_counts_also_at_a_relay_that_cannot_be_asked() -> None:
     nodes = [node("mx1", "this node"), node("mx2", waiting=[pb.ClassBacklog(count=4, deferred=4)])]
     page = build_page(Sample(100.0, "mx1", nodes, [], {"mx1": answers("mx1", waiting=3)}), {})
-    assert page["totals"]["waiting"] == 7
+    assert page["totals"]["waiting"] == exact(7)
     assert [relay["status"]["text"] for relay in page["relays"]] == ["in use", "cannot be asked"]
 
 
