@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -34,7 +35,7 @@ def list_stops(findings: Sequence[Finding]) -> list[Stop]:
     for cause in causes:
         widest = next((other for other in groups if _includes(other, cause)), cause)
         groups.setdefault(widest, []).append(cause)
-    return [Stop(widest.routes, max(cause.waiting for cause in group), group) for widest, group in groups.items()]
+    return [Stop(widest.routes, _count_waiting(group), group) for widest, group in groups.items()]
 
 
 def split_shared_stops(findings: Sequence[Finding]) -> tuple[list[Stop], list[Finding]]:
@@ -42,6 +43,14 @@ def split_shared_stops(findings: Sequence[Finding]) -> tuple[list[Stop], list[Fi
     shared = [stop for stop in list_stops(findings) if len(stop.causes) > 1]
     keys = {cause.key for stop in shared for cause in stop.causes}
     return shared, [finding for finding in findings if finding.key not in keys]
+
+
+def _count_waiting(causes: Sequence[Finding]) -> int:
+    """Count the mail that some causes stop. Those of one node count the same mail, but nodes may blame others."""
+    most: Counter[str] = Counter()
+    for cause in causes:
+        most |= Counter(dict(cause.waiting_at))
+    return max(most.total(), *(cause.waiting for cause in causes))
 
 
 def _includes(wide: Finding, narrow: Finding) -> bool:

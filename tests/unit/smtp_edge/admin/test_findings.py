@@ -24,6 +24,7 @@ from smtp_edge.admin.metrics.families import build_families
 from smtp_edge.admin.metrics.sample import read_sample
 from smtp_edge.base.monitoring.causes import CRITICAL, WARNING, Cause, Variant
 from smtp_edge.base.monitoring.findings import DNS_SUBJECT, Finding
+from smtp_edge.base.monitoring.stops import list_stops
 from smtp_edge.cli import cli
 from smtp_edge.control.health.facts import Bounds, Certificate, Exit, HealthInputs, Member, Route
 from smtp_edge.control.health.judge import judge
@@ -270,6 +271,17 @@ def test_nodes_behind_one_that_is_away_are_not_reported_as_dead() -> None:
     silent = (NodeAnswer(name, failure=Failure.SILENT) for name in ("hq", "gw1", "other"))
     report = merge_answers([NodeAnswer("a", report_finding(told), local=True), *silent])
     assert [it.subject for it in report.findings] == ["hq", "other"]
+
+
+def test_the_mail_of_nodes_that_blame_different_causes_is_added_up():
+    def answer(name, waiting, cause):
+        fields = {"level": "critical", "routes": ["default"], "since": "2026-03-01T12:00:00Z"}
+        state = report_finding(pb.Finding(cause=cause, subject="out", waiting=waiting, **fields))
+        state.status.findings.add(cause="exit-down", subject="main", waiting=0 if name == "b" else waiting, **fields)
+        return NodeAnswer(name, state)
+
+    report = merge_answers([answer("a", 11, "host-drained"), answer("b", 9, "exit-refusing")])
+    assert [stop.waiting for stop in list_stops(report.findings)] == [20]
 
 
 def test_the_log_has_the_beginning_each_change_of_level_and_the_end(served: Served) -> None:
