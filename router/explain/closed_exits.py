@@ -29,14 +29,17 @@ class ClosedExits(NamedTuple):
     node_id: str
     here: frozenset[Hop]
     everywhere: frozenset[Hop]
+    remote: frozenset[Hop] = frozenset()
+    """The hosts that only other nodes use, and that take no mail there."""
 
     def closes(self, tier: Tier) -> bool:
         """Return True if that leaves no way out by a tier."""
-        if self.here.isdisjoint(tier.hops):
+        if self.here.isdisjoint(tier.hops) and self.remote.isdisjoint(tier.hops):
             return False
         own = (link for link in tier.exits if link.usable and not link.is_quota_spent)
         is_open_here = any(link.hop not in self.here for link in own)
-        return not is_open_here and all(path.exits <= self.everywhere for path in tier.list_paths(()))
+        closed = self.everywhere | self.remote
+        return not is_open_here and all(path.exits <= closed for path in tier.list_paths(()))
 
     def allows(self, arc: Arc) -> bool:
         return arc.hop not in (self.here if arc.origin == self.node_id else self.everywhere)

@@ -87,7 +87,9 @@ class Explanations:
         query = context.query
         view = context.view
         selected = choice if isinstance(choice, Selected) else None
-        closed = self.find_closed(query.class_id, context.now)
+        hosts = (hop for tier in view.tiers for hop in tier.hops)
+        remote = frozenset(hop for hop in hosts if not self._judge_remote(hop, view.destination.served_as).takes_mail)
+        closed = self.find_closed(query.class_id, context.now)._replace(remote=remote)
         tiers = self._describe_tiers(
             context, closed, is_overflow=selected is not None and selected.rule is Rule.OVERFLOW
         )
@@ -143,6 +145,7 @@ class Explanations:
             pin=context.view.pin if is_pinned else None,
             tiers_in_use=in_use,
             closed=closed.here,
+            closed_remote=closed.remote,
             paths=paths,
             no_transit=self.views.list_excluded_relays(),
             hops_max=self.peers.hops_max,
@@ -264,6 +267,7 @@ class Explanations:
         period_s: float = PERIOD_S,
         named: DestinationClass | None = None,
         direct: RoutePolicy | None = None,
+        without_mx: Collection[str] = (),
     ) -> Callable[[], tuple[WhatIfAnswer, ...]]:
         """Return a function, for any thread, that forecasts where each class goes now and under a hypothesis.
 
@@ -271,7 +275,7 @@ class Explanations:
         node ids in `at`, by default over all nodes that are not draining. `offered_mps` replaces both for the classes
         that it has, with the messages a second by node id. The results are means over `period_s`, in which quotas may
         run out. With `named`, only the mail for those exits is forecast. With the policy `direct`, the mail for all MX
-        hosts is forecast as the class `ALL_DOMAINS`.
+        hosts is forecast as the class `ALL_DOMAINS`; the node ids in `without_mx` reach none of them.
         """
         serving = self._list_names().keys() - self._list_draining() - set(self.views.snapshot.away)
         loaded_nodes = sorted(at or serving)
@@ -303,6 +307,7 @@ class Explanations:
         prepared = [prepare(class_id) for class_id in class_ids]
         if direct is not None:
             arcs = self._list_direct_arcs(direct, now)
+            arcs = [arc for arc in arcs if arc.hop.kind is PEER or arc.origin not in without_mx]
             mps = sum(estimate_capacities(arcs, {}).values()) if load_mps is None else load_mps
             demand = (offered_mps or {}).get(ALL_DOMAINS, _spread(mps, loaded_nodes))
             no_transit = self.views.list_excluded_relays(direct) | drained
@@ -355,6 +360,12 @@ class Explanations:
             return closed.allows(arc) and arc.origin not in dead and (arc.origin, arc.hop.id) not in failed
 
         return lambda: list(filter(is_open, list_arcs()))
+
+    def list_direct_nodes(self, now: float) -> set[str]:
+        """Return the ids of the running nodes that deliver to MX hosts."""
+        topology = self.views.topology
+        arcs = topology.list_arcs_into(ALL_DOMAINS) if ALL_DOMAINS in topology.graph else []
+        return {arc.origin for arc in arcs} - self._list_dead(now)
 
     def _list_direct_arcs(self, policy: RoutePolicy, now: float) -> list[Arc]:
         """Return the links that carry the mail for a domain of which nothing is known."""

@@ -37,6 +37,8 @@ class DecidedCase:
     tiers_in_use: Sequence[Tier]
     closed: frozenset[Hop]
     """The exits that take no mail from this node, even if one of them is chosen."""
+    closed_remote: frozenset[Hop]
+    """The hosts that only other nodes use, and that take no mail there."""
     paths: Mapping[Hop, set[Hop]]
     """The exits that the message may reach through each peer."""
     no_transit: frozenset[str]
@@ -62,9 +64,11 @@ def judge(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Judgement
 
 
 def _explain_chosen(decided: DecidedCase, link: MeasuredLink) -> str:
-    are_all_closed = decided.closed and not decided.tiers_in_use
-    if are_all_closed and not link.is_exit and decided.pin is None:
-        return "it can test a host that takes no mail now"
+    if not decided.tiers_in_use and not link.is_exit and decided.pin is None:
+        if decided.closed:
+            return "it can test a host that takes no mail now"
+        if decided.closed_remote:
+            return "it leads to a host that takes no mail now"
     return str(decided.rule)
 
 

@@ -195,7 +195,8 @@ def describe_choice(route: pb.RouteEntry) -> str:
     """Say why the router has chosen a next hop, or none."""
     is_test = any(hop.verdict == "chosen" for hop in route.next_hops) and not route.pinned_to
     if is_test and is_stopped(route):
-        return f"{NO_HOST}, so this is only a test"
+        has_own_host = any(hop.hop in route.exits for hop in route.next_hops)
+        return f"{NO_HOST}, so {'this is only a test' if has_own_host else 'the mail will wait at another node'}"
     return reword_routing(route.rule)
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from router.hop_ids import PEER_PREFIX, name_hop
 from router.hop_states import HopState
-from smtp_edge.admin.wording import CLOSED_STATES
+from smtp_edge.admin.wording import CLOSED_STATES, NO_HOST, is_stopped
 from smtp_edge.base.monitoring.amounts import join_with_and
 
 if TYPE_CHECKING:
@@ -42,7 +42,9 @@ def explain_detour(route: pb.RouteEntry) -> str:
     working = own.keys() - failed
     if working and working.isdisjoint(wanted):
         reasons.append("the providers that it reaches itself cost more")
-    return ", and ".join(reasons) or "that way had room sooner"
+    if reasons:
+        return ", and ".join(reasons)
+    return f"that is the way to the providers, but {NO_HOST}" if is_stopped(route) else "that way had room sooner"
 
 
 def _name_obstacle(link: pb.NextHop | None) -> str:

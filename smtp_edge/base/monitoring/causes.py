@@ -95,6 +95,8 @@ class Variant(enum.StrEnum):
     """`server-out`: the server has not answered this node once, so a firewall may be in the way."""
     STOPS_MAIL = "stops-mail"
     """`quota`: it is used up, and mail waits that has no other host."""
+    SECOND_HAND = "second-hand"
+    """`quota`, `direct-delivery-fails`: another node has the trouble, and its own finding causes the notice."""
 
 
 class Topic(enum.StrEnum):

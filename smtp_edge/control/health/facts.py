@@ -30,6 +30,8 @@ class Exit:
     """True if other nodes can use the exit, so that the fault is one of this node's link or login."""
     address: str = ""
     """The host and port of a smart host that is down, if this node connects to it."""
+    is_remote: bool = False
+    """True if the state is that which other nodes advertise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +145,8 @@ class HealthInputs:
     """The hosts that refuse all mail because of a rate. Any other refusal of all mail is shown instead."""
     is_port_suspected: bool = False
     """Whether the MX hosts of several sites in a row could not be reached."""
+    direct_failures: Sequence[Finding] = ()
+    """If only other nodes deliver to MX hosts, and each reports that this fails as a whole, their findings."""
     domains_lost: int = 0
     """How many domains have become unreachable since an MX host last answered. Mistyped ones do not count."""
     waiting: int = 0

@@ -121,6 +121,7 @@ def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]
         *(_describe_exit(host) for host in facts.hosts if host.state in EXIT_FAULTS and host.name != EVENTS_CLASS),
         *(finding for route in facts.routes for finding in _judge_route(route, facts, bounds)),
         *(_build_finding(Cause.PINNED, name, f"{name} is pinned to {hop}") for name, hop in facts.pins.items()),
+        *facts.direct_failures[:1],
         *map(_describe_yielding, facts.yielding),
         *(_describe_silent_domains(host, domains) for host, domains in facts.silent_domains.items()),
         *(problem for problem in facts.problems if problem.cause not in SAID_ONCE),
@@ -185,6 +186,7 @@ def _judge_route(route: Route, facts: HealthInputs, bounds: Bounds) -> Iterator[
     elif has_way:
         yield from map(_describe_exit, failed)
         yield from _find_stopping_quotas(route, facts.problems)
+        yield from _find_remote_quotas(route)
         is_wait_unexplained = bool(route.waiting)
     else:
         yield from _add_quotas(list(_explain_stop(route, facts.members)), route, facts.problems)
@@ -300,6 +302,13 @@ def _find_stopping_quotas(route: Route, problems: Sequence[Finding]) -> Iterator
     yield from (replace(quota, variant=Variant.STOPS_MAIL) for quota in quotas)
 
 
+def _find_remote_quotas(route: Route) -> Iterator[Finding]:
+    """Yield the used-up quotas at other nodes, if a route has no other way. Its mail waits at those nodes."""
+    for exit_ in _list_exits(route, {HopState.OUT_OF_QUOTA}):
+        if exit_.is_remote:
+            yield replace(_build_finding(Cause.QUOTA, exit_.name, exit_.reason), variant=Variant.SECOND_HAND)
+
+
 def _stop(finding: Finding, route: Route) -> Finding:
     """Return a finding with the effect that the mail of a route has no way out."""
     return replace(finding, level=CRITICAL, routes=(route.class_id,), waiting=route.waiting)
@@ -341,11 +350,14 @@ def _describe_domain(domain: Exit, route: Route, facts: HealthInputs) -> Finding
     dns = next((outage for outage in outages if outage.subject == DNS_SUBJECT), None)
     if dns is not None:
         finding = replace(dns, level=CRITICAL) if all_are_lost else dns
+    elif facts.direct_failures:
+        finding = facts.direct_failures[0]
     elif all_are_lost:
         finding = _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", "no MX host of any domain can be reached")
         finding = replace(finding, advice=tidy_line(f"# For example, {domain.name}: {domain.reason}"))
     else:
-        finding = _build_finding(Cause.DOMAIN_UNREACHABLE, domain.name, f"{domain.name} takes no mail: {domain.reason}")
+        text = _add_reason(f"{domain.name} takes no mail", [domain])
+        finding = _build_finding(Cause.DOMAIN_UNREACHABLE, domain.name, text)
     return replace(finding, waiting=route.waiting)
 
 

@@ -7,8 +7,11 @@ import pytest
 
 from router.decision import HopKind, HopState
 from router.explain.conditions import Condition, HopConditions
+from smtp_edge.admin.client.detours import describe_detour
 from smtp_edge.admin.client.health import NodeState
 from smtp_edge.admin.client.sample import Sample
+from smtp_edge.admin.wording import describe_choice, is_stopped, reword_routing
+from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.control.health.judge import EXIT_FAULTS
 from smtp_edge.simulation import HostReply
 from smtp_edge.tools.web.graph import build_graph
@@ -38,17 +41,28 @@ def check_routes(mesh, node, state):
     (route,) = ask_for(mesh, "GetRoutes", node).routes
     (shown,) = [hop.state for hop in (*route.next_hops, *route.remote_hosts) if hop.hop == "host:main"]
     assert shown == state or (node, state, shown) == ("b", "suspect", "up")
+    if node == "b":
+        said = [
+            describe_choice(route),
+            describe_detour(route),
+            *(reword_routing(hop.reason) for hop in route.next_hops),
+        ]
+        has_way = any(hop.verdict == "chosen" for hop in route.next_hops) and not is_stopped(route)
+        assert has_way is state.takes_mail
+        assert state.takes_mail or "room" not in " ".join(said)
 
 
 def check_health(mesh, node, state):
     causes = {item.cause for item in ask_for(mesh, "GetStatus", node).findings if item.subject == "main"}
     expected = {EXIT_FAULTS[state][0]} if state.is_fault else set()
+    assert node == "gw" or (Cause.QUOTA in causes) is (state is HopState.OUT_OF_QUOTA)
     assert causes & CAUSES == expected or (state is HopState.DRAINING and not causes)  # unless mail waits for it
 
 
 def check_forecast(mesh, node, state):
     (forecast,) = ask_for(mesh, "WhatIf", node, load_mps=1).classes
-    assert bool(forecast.now.delivered_mps) is not state.is_fault or state is HopState.OUT_OF_QUOTA
+    assert bool(forecast.now.delivered_mps) is state.takes_mail
+    assert bool(forecast.now.stranded) is not state.takes_mail
 
 
 def check_causes(mesh, node, state):

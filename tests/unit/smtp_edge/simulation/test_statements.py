@@ -11,8 +11,10 @@ from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.detours import describe_detour
 from smtp_edge.admin.client.forecast import DIRECT_LACKS, ask_forecast, plan_forecast
 from smtp_edge.admin.client.outages import add_counts, merge_sightings, plan_counts
+from smtp_edge.cli.watch.what_if import show_what_if
 from smtp_edge.simulation import HostReply
 from smtp_edge.sinks.api import NextHop, Route, Sink
+from tests.unit.smtp_edge.features.notify.notified import Receiver
 from tests.unit.smtp_edge.simulation.admin_calls import ask_for
 
 pytestmark = pytest.mark.slow
@@ -100,6 +102,44 @@ def test_direct_mail_is_forecast(mesh):
     rate, *others = forecast(mesh, "b1", "gw")
     assert float(rate.split()[1]) == pytest.approx(4, abs=0.3)
     assert others == ["mail of direct delivery would have no way out from b1", DIRECT_LACKS]
+
+
+def test_a_branch_shows_the_used_up_quota_of_its_gateway_which_is_told_once(mesh, monkeypatch, tmp_path):
+    receiver = Receiver(mesh, monkeypatch, tmp_path)
+    mesh.host("main", limits=["3/day"])
+    mesh.relay("gw", exits=["main"])
+    mesh.relay("b")
+    receiver.connect()
+    mesh.load("b", 1, since=5, until=13, even=True)
+    mesh.run(240)
+    for node in ("gw", "b"):
+        assert [(item.key, item.critical) for item in mesh.health(node)] == [("quota:main", False)]
+    assert receiver.titles == ["WARNING: the quota of main is used up, and mail waits"]
+
+
+def test_direct_delivery_that_fails_at_the_gateway_shows_at_a_branch_and_in_forecasts(mesh, monkeypatch, tmp_path):
+    def is_stuck(node):
+        return "all its mail waits" in show_what_if(ask_for(mesh, "WhatIf", node), is_load_given=False)
+
+    receiver = Receiver(mesh, monkeypatch, tmp_path)
+    mesh.mx("internet")
+    mesh.relay("gw", [])
+    mesh.relay("b", [], reaches_mx=False)
+    mesh.route("direct", via=["mx"])
+    receiver.connect()
+    mesh.run(5)
+    assert not is_stuck("b")
+    mesh.kill("internet")
+    for number in range(10):
+        mesh.send("b", [f"ann@d{number % 5}.example"], at=10 + number)
+    mesh.run(200)
+    for node in ("gw", "b"):
+        assert [(item.key, item.critical) for item in mesh.health(node)] == [("direct-delivery-fails:mx", True)]
+        assert is_stuck(node)
+    assert receiver.titles == ["CRITICAL: direct delivery fails"]
+    mesh.kill("gw")
+    mesh.run(30)
+    assert is_stuck("b")
 
 
 @pytest.mark.parametrize(("mps", "is_bound"), [(0, True), (2, False)])
