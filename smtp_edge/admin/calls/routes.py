@@ -22,7 +22,14 @@ from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.responses.table_routing import ask_tables
-from smtp_edge.admin.responses.what_if import HypothesisError, NameLookup, convert_answer, read_hypothesis, read_load
+from smtp_edge.admin.responses.what_if import (
+    HypothesisError,
+    NameLookup,
+    convert_answer,
+    list_workers,
+    read_hypothesis,
+    read_load,
+)
 from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.own_classes import EXPANSION
@@ -165,7 +172,7 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
     nodes = node_names(node)
     names = NameLookup(nodes, _list_smart_hosts(node, snapshot))
     try:
-        hypothesis = read_hypothesis(request, names)
+        hypothesis = read_hypothesis(request, names, list_workers(snapshot))
         at = [names.node(name) for name in request.at]
     except HypothesisError as error:
         raise CallError(str(error), INVALID_ARGUMENT) from error

@@ -93,7 +93,8 @@ def ask_forecast(client: NodeClient, request: pb.WhatIfRequest) -> Outlook:
         paths = client.WhatIf(everywhere)
     members = client.ListNodes(pb.ListNodesRequest()).nodes
     accepting = [node for node in members if node.state in RUNNING and not node.draining]
-    is_intake_closed = bool(accepting) and all({node.name, node.node_id} & set(request.down) for node in accepting)
+    down = set(request.down)
+    is_intake_closed = bool(accepting) and all({node.name, node.node_id, node.machine} & down for node in accepting)
     stopped = {item.class_id: _list_stopped(item) for item in paths.classes}
     return Outlook(
         answer,

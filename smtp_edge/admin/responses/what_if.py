@@ -59,9 +59,18 @@ class NameLookup:
         )
 
 
-def read_hypothesis(request: pb.WhatIfRequest, names: NameLookup) -> Hypothesis:
+def list_workers(snapshot: Snapshot) -> dict[str, list[str]]:
+    """Return the ids of the workers of each node that has several, by the name of the node."""
+    workers: dict[str, list[str]] = {}
+    for node in snapshot.nodes:
+        if node.info.machine:
+            workers.setdefault(node.info.machine, []).append(node.node_id)
+    return workers
+
+
+def read_hypothesis(request: pb.WhatIfRequest, names: NameLookup, workers: Mapping[str, Sequence[str]]) -> Hypothesis:
     """Return the failures and slowdowns that the request assumes. Raises HypothesisError."""
-    down = [names.either(name) for name in request.down]
+    down = [names.either(member) for name in request.down for member in workers.get(name, [name])]
     for change in request.slow:
         if not (math.isfinite(change.factor) and change.factor >= 0):
             raise HypothesisError(f"{change.host}: the factor {change.factor:g} is not valid; it is 0 or more")

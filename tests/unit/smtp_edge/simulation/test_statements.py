@@ -92,6 +92,14 @@ def test_a_forecast_says_that_the_last_node_turns_all_clients_away(mesh):
     assert forecast(mesh, "a", "a") == ["no node would accept mail"]
 
 
+def test_a_forecast_takes_the_name_of_a_node_for_all_its_workers(mesh):
+    mesh.host("main")
+    mesh.relay("gw", exits=["main"], workers=2)
+    mesh.relay("b")
+    mesh.run(10)
+    assert forecast(mesh, "b", "gw") == ["mail of default would have no way out from b"]
+
+
 def test_direct_mail_is_forecast(mesh):
     mesh.mx("internet")
     mesh.relay("gw", [])
