@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import errno
+import io
 from pathlib import Path
 from typing import BinaryIO
 
 SMALL_BYTES_MAX = 4 * 1024 * 1024
 """The largest file of keys, certificates, secrets or code. Debian's file of all authorities has 0.2 MiB."""
+CHUNK_BYTES = 64 * 1024
+"""How much is read at a time. A single call would allocate the whole limit for the smallest file."""
 
 
 class FileTooLarge(OSError):
@@ -28,7 +31,9 @@ def read_limited(path: Path, bytes_max: int = SMALL_BYTES_MAX) -> bytes:
 
 def read_rest(file: BinaryIO, bytes_max: int) -> bytes:
     """Read an open file or a pipe to its end. Raises OSError, which is FileTooLarge beyond `bytes_max`."""
-    content = file.read(bytes_max + 1)
-    if len(content) > bytes_max:
-        raise FileTooLarge(str(getattr(file, "name", "the input")), bytes_max)
-    return content
+    content = io.BytesIO()
+    while chunk := file.read(CHUNK_BYTES):
+        content.write(chunk)
+        if content.tell() > bytes_max:
+            raise FileTooLarge(str(getattr(file, "name", "the input")), bytes_max)
+    return content.getvalue()
