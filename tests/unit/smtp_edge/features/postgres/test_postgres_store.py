@@ -237,6 +237,7 @@ async def test_a_client_that_gives_up_during_its_commit_gets_store_doubt(
 async def test_mail_of_any_size_survives_the_loss_of_the_machine(server: PostgreSQL, name: str, tmp_path: Path) -> None:
     store = build_store(server, name, tmp_path / "lost")
     await store.open()
+    of_other_tests = server.query("SELECT count(*) FROM _smtpmesh.chunk")
     small, large = build_new(), build_new(data=await spooled(tmp_path / "lost", 700_000))
     content = large.entry.data.path.read_bytes()
     report = build_new(data=MailData(len(content), content, header=HEADER))
@@ -253,7 +254,7 @@ async def test_mail_of_any_size_survives_the_loss_of_the_machine(server: Postgre
         assert claim.entry.data.path is not None
         assert claim.entry.data.path.read_bytes() == content
     await store.settle([build_end(claim) for claim in found.values()])
-    assert server.query("SELECT count(*) FROM _smtpmesh.chunk") == [("0",)]
+    assert server.query("SELECT count(*) FROM _smtpmesh.chunk") == of_other_tests
     await store.close()
 
 
