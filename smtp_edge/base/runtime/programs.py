@@ -11,6 +11,14 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any, cast
 
 BUFFER_BYTES = 64 * 1024
+STDIN = 0
+
+
+class _Streams(SubprocessStreamProtocol):
+    """Takes it for no error that a program leaves its input unread. Python 3.11.2 would log the broken pipe."""
+
+    def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
+        super().pipe_connection_lost(fd, None if fd == STDIN else exc)
 
 
 @contextlib.asynccontextmanager
@@ -21,9 +29,7 @@ async def running(command: Sequence[str], **options: Any) -> AsyncIterator[Proce
     unread or a child of the program has inherited them.
     """
     loop = asyncio.get_running_loop()
-    transport, protocol = await loop.subprocess_exec(
-        lambda: SubprocessStreamProtocol(BUFFER_BYTES, loop), *command, **options
-    )
+    transport, protocol = await loop.subprocess_exec(lambda: _Streams(BUFFER_BYTES, loop), *command, **options)
     process = Process(transport, protocol, loop)
     pipes = [transport.get_pipe_transport(number) for number in range(3)]
     try:
@@ -32,7 +38,7 @@ async def running(command: Sequence[str], **options: Any) -> AsyncIterator[Proce
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)  # `process.kill` could reap it behind asyncio's back
-        if (stdin := cast("asyncio.WriteTransport | None", pipes[0])) and stdin.get_write_buffer_size():
+        if (stdin := cast("asyncio.WriteTransport | None", pipes[STDIN])) and stdin.get_write_buffer_size():
             stdin.abort()  # `close` would wait until somebody has read the rest
         for pipe in filter(None, pipes):
             pipe.close()
