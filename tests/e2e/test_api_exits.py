@@ -49,6 +49,7 @@ def find_number(content: bytes) -> int:
     return int(re.search(rb"<(\d+)@load>", content)[1])
 
 
+@pytest.mark.release
 def test_beside_an_smtp_host_no_fault_loses_or_bounces_mail_and_each_duplicate_was_in_doubt(folder: Path) -> None:
     throttled, lost = Fault(429, "slow down", {"Retry-After": "1"}), Fault(0, sends=True)
     plan = {10: lost, 20: Fault(500, sends=True), 30: Fault(502), 40: Fault(503), 50: throttled, 70: lost}

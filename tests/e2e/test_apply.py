@@ -72,6 +72,7 @@ def sshd(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             server.kill()
 
 
+@pytest.mark.release
 @pytest.mark.peer("sshd")
 @pytest.mark.usefixtures("sshd")
 def test_all_nodes_change_or_none(folder: Path) -> None:

@@ -11,6 +11,8 @@ import smtplib
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
+
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
@@ -62,6 +64,7 @@ def submit(port: int, domains: Sequence[str]) -> list[str]:
     return recipients
 
 
+@pytest.mark.release
 async def test_mail_waits_for_the_primary_in_every_arrangement_of_preferences(folder: Path) -> None:
     table, port = Table({}), find_port(set())
     dns, _ = await asyncio.get_running_loop().create_datagram_endpoint(lambda: Server(table), ("127.0.0.1", 0))

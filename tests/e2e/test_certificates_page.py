@@ -111,6 +111,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
             process.wait()
 
 
+@pytest.mark.release
 def test_the_commands_of_the_page_renew_revoke_and_replace_the_authority(nodes: Nodes) -> None:
     nodes.wait_members(*NAMES)
     keep, serve, look, renew, revoke, create, trust, reissue, withdraw = BLOCKS

@@ -119,6 +119,7 @@ def test_the_story_of_a_list(node: Node) -> None:
     }
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not mailman.COMMAND.exists(), reason="needs Mailman 3 (deploy/run.py test installs it)")
 def test_lists_behave_like_mailman(node: Node, folder: Path) -> None:
     """Side by side. Mailman answers robots, and those who have no address to be answered at; RFC 3834 forbids it.

@@ -72,6 +72,7 @@ class Balancer:
             return client.data(b"Subject: hello\r\n\r\nhello\r\n")[0]
 
 
+@pytest.mark.release
 @pytest.mark.peer("initdb", "haproxy")
 def test_only_a_node_that_alone_lacks_the_database_leaves_the_balancer(folder: Path) -> None:
     with (

@@ -59,6 +59,7 @@ def start(tmp_path, _smtp_cluster_launcher):
     _smtp_cluster_launcher.call("close")
 
 
+@pytest.mark.release
 def test_the_tutorial_works_as_it_stands(tmp_path):
     (tmp_path / "alarms.py").write_text(block("python", "# alarms.py"))
     (tmp_path / "cluster.toml").write_text(block("toml", "beside alarms.py"))

@@ -19,6 +19,7 @@ FURTHER_NAMES = ["sanity", "forwarder", "own-mail", "m365-connector", "mailboxes
 pytestmark = pytest.mark.peer("postfix", "unshare", "ip", "openssl")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("names", [NAMES, *for_release(FURTHER_NAMES)], ids="+".join)
 def test_every_difference_is_named_by_the_import(folder: Path, names: list[str]) -> None:
     if reason := unavailable():

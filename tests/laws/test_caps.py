@@ -26,6 +26,7 @@ def test_mail_beyond_a_cap_waits_for_the_next_period(cap, nodes, recipients):
     assert max(mesh.ledger.delays_s) > cap.period_s
 
 
+@pytest.mark.release
 def test_a_second_outage_proves_nothing_about_the_backlog_of_the_first():
     faults = (Fault(Trouble.UNEXPLAINED, 5, 40, "main"), Fault(Trouble.UNEXPLAINED, 60, 90, "main"))
     setup = Setup("a", (Provider("main", rate="1/second"),), (Stream("shop", 0.9, 0, 70),), faults)

@@ -35,6 +35,7 @@ BACKLOGS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", BACKLOGS)
 def test_a_backlog_of_several_days_has_the_whole_quota(name):
     assert not list(list_breaches(play_day(BACKLOGS[name])))

@@ -29,6 +29,7 @@ def test_every_alert_has_a_test() -> None:
     assert names == tested
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.skipif(PROMTOOL is None, reason="needs promtool (Debian's prometheus)")
 def test_each_alert_fires_by_its_fault_and_is_silent_else() -> None:

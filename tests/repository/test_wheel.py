@@ -91,6 +91,7 @@ def test_a_project_with_a_router_and_a_gossip_of_its_own_runs_its_tests(python: 
         assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("chosen", "count"), [("dead_host", 1), pytest.param("not dead_host", 6, marks=pytest.mark.release)]
 )

@@ -164,6 +164,7 @@ def test_every_cause_is_the_same_in_health_status_the_console_the_metrics_and_th
             assert f"`smtpmesh docs on-call#{row[0]}`" in " ".join(status.split())
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.skipif(PROMTOOL is None, reason="needs promtool (Debian's prometheus)")
 def test_every_warning_and_critical_finding_fires_one_alert_of_its_level_and_a_note_none(tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ def test_the_majority_uses_the_rate_of_a_dead_relay(mesh):
     assert not mesh.throttled("ses")
 
 
+@pytest.mark.release
 def test_without_a_majority_a_machine_keeps_its_half_whatever_its_workers(mesh):
     share_account(mesh, "ab", "14/second", workers=4)
     mesh.load("a", rate_mps=10, even=True)
@@ -44,6 +45,7 @@ def test_without_a_majority_a_machine_keeps_its_half_whatever_its_workers(mesh):
     assert 6 <= mesh.throughput_mps(10, 16) <= 7
 
 
+@pytest.mark.release
 def test_the_majority_returns_to_its_part_when_the_provider_refuses(mesh):
     share_account(mesh, "abc", "15/second")
     for name in "ac":

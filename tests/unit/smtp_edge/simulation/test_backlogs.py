@@ -127,6 +127,7 @@ def test_the_backlog_of_one_relay_does_not_shut_out_the_mail_of_another(mesh: Me
     assert mesh.delay_s(95, 4, 14) < 3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("here", "there"),
     [(["quick"], ["slow"]), *for_release(([], ["slow"]), (["quick", "slow"], []))],

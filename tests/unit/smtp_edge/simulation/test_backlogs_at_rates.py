@@ -8,6 +8,7 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.simulation import HostReply, Mesh
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_two_nodes_go_on_using_an_unknown_limit_by_the_minute():
     with Mesh(seed=3, queue=QueueSettings(), sample_s=0) as mesh:

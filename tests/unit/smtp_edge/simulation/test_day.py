@@ -11,6 +11,7 @@ HOURS = 0.05 if FULL else 0.03
 HASTE = Pace(load_mps=6 if FULL else 2, every_s=12, lasts_s=(3, 40), quiet_s=30, lost_replies=0.1)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*for_release(2), 3], ids=["hosts", "relays and ways"])
 def test_a_day_of_failures_loses_nothing_and_doubles_nothing_inside(seed: int) -> None:

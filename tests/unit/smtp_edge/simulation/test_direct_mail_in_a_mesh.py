@@ -47,6 +47,7 @@ def arrives(mesh, domain, within_s):
     return mesh.run_until(lambda: mesh.delivered > before, within_s)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_sink", [False, True])
 @pytest.mark.parametrize("outer", [("b1", "b2", "gw"), ("gw", "b1", "b2"), ("b2", "gw", "b1")])  # by their node ids
 def test_mail_enters_a_dead_end_at_most_once_whatever_its_domain(mesh, outer, has_sink):
@@ -75,6 +76,7 @@ def test_declared_nodes_pass_mail_on_at_once_and_report_nothing(mesh):
     assert not any(map(mesh.health, mesh.relays))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_declared", [False, True])
 def test_mail_waits_for_the_gateway_and_follows_when_it_returns(mesh, is_declared):
     start(mesh, is_declared=is_declared)

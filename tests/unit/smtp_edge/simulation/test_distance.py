@@ -20,6 +20,7 @@ def test_light_mail_takes_the_nearer_of_two_relays(near: str, far: str, rate_mps
         assert (mesh.taken("a", near) >= 2, mesh.taken("a", far)) == (True, 0)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_distant_relay_gets_what_the_nearer_one_cannot_carry() -> None:
     with Mesh(seed=1) as mesh:

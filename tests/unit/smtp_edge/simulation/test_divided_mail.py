@@ -118,6 +118,7 @@ def test_a_small_last_part_proves_nothing_against_one_that_met_a_cap(mesh):
     assert (len(mesh.ledger.copies), mesh.bounced) == (160, 0)
 
 
+@pytest.mark.release
 def test_a_large_message_shares_a_strict_rate_per_minute(mesh):
     mesh.host("main", limits=["100 recipients/minute"], hidden_limits=["100 recipients/minute"])
     mesh.relay("a", exits=["main"])

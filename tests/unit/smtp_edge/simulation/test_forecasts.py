@@ -16,6 +16,7 @@ def ask(mesh, method, **fields):
     return mesh._runner.run(mesh.relays["a"].call(lambda node: Calls(node).answer(method, request)))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("limit", "names"),
     [pytest.param("60/minute", "abcde", marks=pytest.mark.release), ("50/day", "ab"), ("1/second", "abc")],

@@ -66,6 +66,7 @@ def test_retries_after_421_leave_the_connections_to_new_mail(mesh: Mesh) -> None
     assert max(inflight) == 1
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_store_that_refuses_the_gateway_itself_loses_no_mail_and_is_reported(mesh: Mesh) -> None:
     mesh.answer("store", HostReply("554 5.7.1 Relay access denied"))

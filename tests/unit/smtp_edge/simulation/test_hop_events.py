@@ -71,6 +71,7 @@ def test_each_state_without_mail_is_an_event_and_an_outage_that_outlasts_a_crash
     assert [event.text.split()[:2] for event in recalled] == [["provider", "main"]]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12 if FULL else 1))
 def test_a_client_of_the_stream_has_the_states_of_the_table_under_random_faults(mesh, seed):

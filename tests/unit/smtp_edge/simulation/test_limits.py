@@ -11,6 +11,7 @@ from tests.long_form import for_release
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_a_quota_holds_through_a_crash_and_a_partition_and_waiting_mail_leaves_when_it_has_room() -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("s", limits=["40/70 seconds"])
@@ -100,6 +101,7 @@ def send_burst_to_one_of_three(mesh: Mesh, count: int) -> None:
     mesh.load("a", count / 2, until=2, even=True)
 
 
+@pytest.mark.release
 def test_a_burst_stays_at_its_relay_if_the_hidden_rate_is_the_accounts() -> None:
     with Mesh(seed=1, sample_s=0) as mesh:
         mesh.host("s", hidden_limits=["20/second"], reply_delay_s=0.25)
@@ -110,6 +112,7 @@ def test_a_burst_stays_at_its_relay_if_the_hidden_rate_is_the_accounts() -> None
         assert "(the limit is the account's)" in mesh.relays["a"].node.engine.limits.describe(Hop.parse("host:s"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("limit", "count", "within_s"), [("10/second", 400, 19), *for_release(("100/30 seconds", 290, 25))]
 )

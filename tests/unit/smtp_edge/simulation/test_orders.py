@@ -40,6 +40,7 @@ def arrivals(mesh: Mesh, host: str, since: float, until: float) -> int:
 # -- relays ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_drained_relay_is_empty_soon_and_works_again_afterwards(mesh: Mesh) -> None:
     three(mesh)

@@ -47,6 +47,7 @@ def test_accepted_bounces_end_no_run(reply, stage):
         assert (site.mesh.bounced, site.mesh.queued) == (2, 0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("reply", "bounced"), [(SPAM, 2), (UNKNOWN, 0), (PAUSED, 0), ("451 4.3.0 Local error in processing", 0)]
 )
@@ -231,6 +232,7 @@ def test_deferred_recipients_warn_if_they_are_all_of_a_domain_or_a_sender(rule, 
         assert list_levels(site)["mail-waits"] == WARNING
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("restart_minute", [10, 20], ids=["before the warning", "after it"])
 def test_a_deferred_sender_stays_a_warning_across_a_restart_until_its_own_mail_passes(restart_minute):
     with open_site(is_plain=True, has_chat=True) as site:
@@ -256,6 +258,7 @@ def test_the_same_dead_addresses_count_once():
         assert (site.mesh.queued, list_levels(site)) == (0, {})
 
 
+@pytest.mark.release
 def test_a_host_that_has_not_seen_the_content_confirms_no_verdict_of_the_spare():
     with Mesh() as mesh:
         mesh.host("main", replies=[HostReply(NO_USER, "rcpt", **OF_CUSTOMERS)])
@@ -269,6 +272,7 @@ def test_a_host_that_has_not_seen_the_content_confirms_no_verdict_of_the_spare()
         assert mesh.bounced == 4, "two for each host"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("reply", "stage"), [(SPAM, "dot"), (NO_USER, "rcpt")])
 def test_waiting_mail_follows_when_the_host_accepts_mail_from_another_node(reply, stage):
     with Mesh() as mesh:

@@ -48,6 +48,7 @@ def test_reliability_and_capacity_are_true(
         assert read_score(mesh, "capacity_mps", 10) == pytest.approx(capacity_mps, rel=0.2)
 
 
+@pytest.mark.release
 def test_availability_is_the_share_of_time_in_which_the_host_was_up(mesh: Mesh) -> None:
     """The average covers ten minutes and starts at 1, so after twenty it is still 0.04 too high."""
     declare(mesh)

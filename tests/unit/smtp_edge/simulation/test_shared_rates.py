@@ -68,6 +68,7 @@ def test_only_codes_use_the_backup_for_the_rest_of_a_minute_and_one_node_tests_t
     assert mesh.throttled("main") < 70
 
 
+@pytest.mark.release
 def test_tests_of_three_nodes_do_not_prolong_a_lock_out(mesh):
     mesh.host("main", hidden_limits=["10/minute"], lockout_s=30)
     start(mesh, "main")
@@ -172,6 +173,7 @@ def test_tests_for_a_refused_sender_leave_a_low_rate_to_the_other_mail(mesh):
     assert mesh.run(41).delivered - delivered_before >= 18  # of 20 turns
 
 
+@pytest.mark.release
 def test_a_newsletter_gets_no_more_turns_by_coming_through_two_nodes(mesh):
     mesh.host("main", limits=["30/minute"])
     start(mesh, "main")

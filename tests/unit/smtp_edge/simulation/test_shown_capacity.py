@@ -9,6 +9,7 @@ from router.decision import RouteQuery
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_a_capacity_rises_at_once_when_the_other_relays_leave_the_host_to_this_one(mesh):
     mesh.host("s1", capacity_mps=30)
     for name in "abc":

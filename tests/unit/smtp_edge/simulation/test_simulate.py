@@ -105,6 +105,7 @@ def test_the_same_seed_gives_the_same_output_and_another_one_does_not(mesh: Path
     assert first != simulate(mesh, "--duration", 2, "--seed", 9).stdout
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_another_process_gives_the_same_output(mesh: Path, scenario: Path) -> None:
     words = [sys.executable, "-m", "smtp_edge.cli", "simulate", str(mesh), "--scenario", str(scenario), "--json"]
@@ -115,6 +116,7 @@ def test_another_process_gives_the_same_output(mesh: Path, scenario: Path) -> No
     assert runs[0].stdout == runs[1].stdout
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_pictures_and_a_page_are_written(mesh: Path, scenario: Path, tmp_path: Path) -> None:
     picture, page = tmp_path / "x.png", tmp_path / "x.html"
@@ -186,6 +188,7 @@ def test_files_that_are_not_there_are_named(tmp_path: Path) -> None:
     assert "nothing.toml: there is no such file" in result.stderr
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("story", ["herd", "flap", *for_release("slow")])
 def test_the_stories_of_the_readme_stay_at_the_bound_and_lose_nothing(story: str, tmp_path: Path) -> None:

@@ -30,6 +30,7 @@ def load_all(mesh, names, total_mps, until=math.inf):
         mesh.load(name, total_mps / len(names), since=mesh.now, until=until, even=True)
 
 
+@pytest.mark.release
 def test_three_users_carry_the_whole_rate(mesh):
     share_account(mesh)
     mesh.run(3)
@@ -52,6 +53,7 @@ def test_the_cluster_opens_no_more_connections_than_allowed(mesh):
     assert not mesh.throttled("ses")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ["kill", "drain", *for_release("stop", "freeze", "cut off", "block")])
 def test_another_member_takes_the_place_of_a_user(mesh, fault):
     share_account(mesh, limits=["14/second", "1000/day"])
@@ -89,6 +91,7 @@ def test_a_member_stays_a_user_if_one_of_its_routes_may_not_pass_mail_on(mesh):
     assert list_users(mesh) == NAMES
 
 
+@pytest.mark.release
 def test_a_member_that_reaches_no_user_becomes_one(mesh):
     share_account(mesh, limits=["14/second", "140/day"])
     mesh.run(3)
@@ -115,6 +118,7 @@ def test_a_pin_makes_a_member_a_user(mesh):
     assert name not in list_users(mesh)
 
 
+@pytest.mark.release
 def test_the_users_are_few_again_after_an_outage_of_the_host(mesh):
     share_account(mesh)
     mesh.run(3)
@@ -141,6 +145,7 @@ def test_only_one_worker_retries_a_host_that_is_down(mesh):
     assert mesh.queued < 3
 
 
+@pytest.mark.release
 def test_a_slow_host_that_workers_share_does_not_keep_the_end_of_a_burst(mesh):
     mesh.host("cheap", 1, reply_delay_s=0.2, reply_spread=0.25)
     mesh.host("dear", 12, reply_delay_s=0.1, reply_spread=0.25, cost=10)
@@ -150,6 +155,7 @@ def test_a_slow_host_that_workers_share_does_not_keep_the_end_of_a_burst(mesh):
     assert mesh.run_until(lambda: mesh.delivered == 390, limit_s=1.25 * 390 / 13)
 
 
+@pytest.mark.release
 def test_no_member_stays_suspended_after_the_account_works_again(mesh):
     share_account(mesh)
     mesh.run(3)
@@ -163,6 +169,7 @@ def test_no_member_stays_suspended_after_the_account_works_again(mesh):
     assert list_users(mesh) == users
 
 
+@pytest.mark.release
 def test_the_backup_takes_mail_while_the_users_take_turns_at_the_last_of_a_quota(mesh):
     mesh.host("spare", backup=True)
     mesh.host("ses", limits=["14/second", "40/day"], reply_delay_s=0.1)

@@ -18,6 +18,7 @@ def mesh():
         yield mesh
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("nodes", "keys"), [("a", {}), ("abc", {}), ("a", {"connections_max": 3})])
 def test_a_domain_that_hangs_at_rcpt_holds_up_no_other_mail(mesh, nodes, keys):
     build(mesh, nodes, **keys)
@@ -37,6 +38,7 @@ def test_mail_that_is_refused_in_unknown_words_holds_up_no_other_mail(mesh, send
     assert find_longest_s(mesh, send(mesh, "r{}@fine.test", 10, 2)) < 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sender", [APP, "app{}@example.org"])
 def test_a_host_that_refuses_everything_in_unknown_words_gets_each_message_once_and_few_repeats(mesh, sender):
     build(mesh, replies=[HostReply(UNKNOWN_WORDS, "dot")])

@@ -136,6 +136,7 @@ def test_a_share_does_not_pile_up_inside_a_host_that_is_too_slow_for_it(mesh):
     assert mesh.run(45).delay_s(100) < 12
 
 
+@pytest.mark.release
 def test_mail_does_not_pile_up_inside_a_cheap_provider_that_takes_one_message_a_second(mesh):
     mesh.host("cheap", 1, reply_delay_s=0.2)
     mesh.host("dear", 6, reply_delay_s=0.1, cost=10)

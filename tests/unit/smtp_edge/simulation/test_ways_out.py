@@ -108,6 +108,7 @@ def test_mail_leaves_a_hanging_provider_when_the_spares_at_other_nodes_are_back(
         assert mesh.queued == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("sender", [SHOP, "{}@client.test"])
 def test_a_backlog_that_is_larger_than_memory_hides_no_mail_for_another_host(sender, restarts):

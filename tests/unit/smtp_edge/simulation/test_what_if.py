@@ -61,6 +61,7 @@ CASES = [
 ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("hypothesis", "happen"), CASES if FULL else CASES[:2])
 def test_predicted_throughput_and_shares_are_what_happens(
     mesh: Mesh, hypothesis: Hypothesis, happen: Callable[[Mesh], None]
@@ -77,6 +78,7 @@ def test_predicted_throughput_and_shares_are_what_happens(
         assert answer.then.share(host(name)) == pytest.approx(shares[name], abs=0.1 * max(shares.values())), name
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("load_mps", [*for_release(45), 90], ids=["the others can carry the load", "mail waits"])
 def test_the_clients_of_a_relay_that_dies_turn_to_the_others(load_mps: float) -> None:
     with Mesh(seed=3) as mesh:

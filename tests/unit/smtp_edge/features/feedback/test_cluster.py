@@ -46,6 +46,7 @@ def post(mesh: Mesh, relay: str, report: FeedbackReport) -> None:
     mesh.relays[relay].order(lambda node: node.feedback.store([report]))
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_blocked_provider_loses_only_that_domain_and_returns():
     with Mesh(seed=1, sample_s=0) as mesh:
@@ -62,6 +63,7 @@ def test_a_blocked_provider_loses_only_that_domain_and_returns():
         assert count_volumes(mesh, "bounced_later") == mesh.bounced_later
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "reply"), [(["first", "second"], BLOCKED), *for_release((["first"], "550 5.7.1 This is spam"))]
@@ -77,6 +79,7 @@ def test_mail_stays_where_it_is_if_all_are_blocked_or_the_content_is_blamed(host
         assert min(mesh.shares(since=35).values()) > 0.3
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["refuses", "dies"])
 def test_mail_waits_out_a_short_fault_of_the_provider_that_is_not_blocked(fault):

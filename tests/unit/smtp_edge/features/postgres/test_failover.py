@@ -523,6 +523,7 @@ async def test_the_printed_sql_lets_a_limited_user_start_and_upgrade(
         server.query(earlier, database)
 
 
+@pytest.mark.release
 @real
 async def test_a_limited_user_starts_without_the_index_that_the_printed_sql_adds(
     server: PostgreSQL, database: str, relay: Relay

@@ -477,6 +477,7 @@ async def test_a_newer_schema_is_refused(store: PostgresStore, server: PostgreSQ
         await build_store(server, name, tmp_path / "queue").open()
 
 
+@pytest.mark.release
 async def test_a_killed_server_loses_nothing_and_refuses_nobody(
     store: PostgresStore, server: PostgreSQL, name: str
 ) -> None:

@@ -350,6 +350,7 @@ async def test_while_the_database_does_not_answer_no_attempt_begins(server: Post
     await until(lambda: store.may_attempt(claim.entry.queue_id))
 
 
+@pytest.mark.release
 @pytest.mark.peer("initdb")
 async def test_a_relay_whose_writer_has_failed_does_not_keep_its_mail(start: Start) -> None:
     broken, other = await start("mx1"), await start("mx2")

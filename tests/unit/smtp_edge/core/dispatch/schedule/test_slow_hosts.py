@@ -21,6 +21,7 @@ SLOW_S, QUICK_S = 30.0, 0.5
 PATIENT = QueueSettings(free_bytes_min=0, active_max=400)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_mail_of_another_route_does_not_wait_for_a_slow_host() -> None:
     soon_mps = 100 if FULL else 10

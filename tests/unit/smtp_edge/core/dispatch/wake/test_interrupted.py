@@ -20,6 +20,7 @@ def drain(mesh: Mesh) -> None:
     mesh.drain("mx1")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("interrupt", [kill, drain])
 def test_the_rest_of_a_long_queue_does_not_wait_for_its_retries(monkeypatch, interrupt) -> None:
     monkeypatch.setattr(progress, "GRANT", 4)
