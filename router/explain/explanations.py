@@ -363,15 +363,17 @@ class Explanations:
 
     def list_direct_nodes(self, now: float) -> set[str]:
         """Return the ids of the running nodes that deliver to MX hosts."""
+        return {arc.origin for arc in self._list_mx_arcs()} - self._list_dead(now)
+
+    def _list_mx_arcs(self) -> list[Arc]:
+        """Return the advertised links from nodes to MX hosts in general."""
         topology = self.views.topology
-        arcs = topology.list_arcs_into(ALL_DOMAINS) if ALL_DOMAINS in topology.graph else []
-        return {arc.origin for arc in arcs} - self._list_dead(now)
+        return topology.list_arcs_into(ALL_DOMAINS) if ALL_DOMAINS in topology.graph else []
 
     def _list_direct_arcs(self, policy: RoutePolicy, now: float) -> list[Arc]:
         """Return the links that carry the mail for a domain of which nothing is known."""
         topology = self.views.topology
-        arcs = topology.list_arcs_into(ALL_DOMAINS) if ALL_DOMAINS in topology.graph else []
-        arcs = [arc for arc in arcs if topology.allows_exit(policy, arc)]
+        arcs = [arc for arc in self._list_mx_arcs() if topology.allows_exit(policy, arc)]
         if policy.transit:
             tables = (table for origin, table in topology.peer_arcs.items() if origin != self.node_id)
             arcs += [*self.views.get_network(now).arcs, *(arc for table in tables for arc in table.values())]

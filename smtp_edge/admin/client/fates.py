@@ -57,9 +57,9 @@ def _inherit_cause(outcomes: Sequence[pb.MailOutcome]) -> None:
     """Put the causes for which finished mail has waited at earlier nodes before those of its last node."""
     earlier: dict[str, list[str]] = {}
     for outcome in outcomes:
-        if outcome.status == "passed":
+        if outcome.status == Status.PASSED:
             for address in outcome.recipients:
                 earlier.setdefault(address, []).append(outcome.cause)
     for outcome in outcomes:
-        if outcome.status != "waiting" and outcome.recipients:
+        if outcome.status != Status.WAITING and outcome.recipients:
             outcome.cause = join_causes([*earlier.get(outcome.recipients[0], ()), outcome.cause])

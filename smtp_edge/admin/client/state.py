@@ -257,9 +257,8 @@ def _read_links(sample: Sample) -> Iterator[tuple[str, ExitLink]]:
 def _build_provider(
     hop: str, links: Sequence[ExitLink], flows: Mapping[tuple[str, str], float], unknown: set[str]
 ) -> Provider:
-    working = [
-        link.origin for link in links if link.state not in CLOSED_STATES
-    ]  # a rate is a mean, and outlasts a link
+    # A rate is a mean over some seconds, so it would outlast a link that has closed.
+    working = [link.origin for link in links if link.state not in CLOSED_STATES]
     mps = Figure(
         round(sum(flows.get((origin, hop), 0.0) for origin in working), 1),
         lacks=tuple(origin for origin in working if origin in unknown),
