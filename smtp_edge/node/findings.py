@@ -22,10 +22,19 @@ PER_SUBJECT_S = 0.02
 
 
 class Findings:
-    """The findings of one node. Whoever asks gets fresh ones, and the log gets the changes at the same moment."""
+    """The findings of one node. Whoever asks gets fresh ones, and the log gets the changes at the same moment.
 
-    def __init__(self, read_facts: Callable[[], HealthInputs], clock: Callable[[], datetime]) -> None:
+    `on_check` is called with the findings of each check.
+    """
+
+    def __init__(
+        self,
+        read_facts: Callable[[], HealthInputs],
+        clock: Callable[[], datetime],
+        on_check: Callable[[list[Finding]], None],
+    ) -> None:
         self._read_facts = read_facts
+        self._on_check = on_check
         self._clock = clock
         self._known: dict[str, Finding] = {}
         self._pause_s = CHECK_S
@@ -58,6 +67,7 @@ class Findings:
                 write = log.warning if finding.level else log.info
                 # Event finding.began: A [finding](on-call.md) has begun, or its level has changed.
                 write("finding.began", **fields, text=finding.describe(), entry=finding.entry)
+        self._on_check(self.latest)
         return list(self._known.values() if bounds == DEFAULT_BOUNDS else map(self._date, judge(facts, bounds)))
 
     def _date(self, finding: Finding) -> Finding:

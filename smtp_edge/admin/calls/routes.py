@@ -30,13 +30,13 @@ from smtp_edge.admin.responses.what_if import (
     read_hypothesis,
     read_load,
 )
-from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.config.provider_demands import list_demanded_providers
 from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.core.dispatch.route_selectors import RouteSelectors
 from smtp_edge.envelope import Recipient
+from smtp_edge.node.facts import list_direct_failures
 from smtp_edge.node.node import Node
 from smtp_edge.sinks.api import RouteRequest
 from smtp_edge.sinks.engine.rules import MessageFacts
@@ -190,7 +190,7 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         offered_mps=offered,
         period_s=period_s,
         direct=next((rule.policy for rule in reversed(node.table.rules) if rule.direct), None),
-        without_mx=_find_direct_failures(node),
+        without_mx=list_direct_failures(node),
     )
     chosen = _select_class(await asyncio.to_thread(forecast), request.class_id)
     classes = [convert_answer(answer, nodes, _list_faults(node, answer.class_id)) for answer in chosen]
@@ -226,20 +226,11 @@ async def _forecast_named(
     return converted
 
 
-def _find_direct_failures(node: Node) -> dict[str, str]:
-    """Return the text of the finding of each node that is known to reach no MX host, by node id."""
-    failures = node.notifier.read_reports(Cause.DIRECT_DELIVERY_FAILS)
-    for finding in node.findings.latest:
-        if finding.cause == Cause.DIRECT_DELIVERY_FAILS and finding.variant is not Variant.SECOND_HAND:
-            failures[node.identity.node_id] = finding
-    return {node_id: finding.text for node_id, finding in failures.items()}
-
-
 def _list_faults(node: Node, class_id: str) -> list[str]:
     if class_id == ALL_DOMAINS:
         if not node.engine.explanations.list_direct_nodes(node.context.now()):
             return ["no running node delivers to MX hosts"]
-        return list(_find_direct_failures(node).values())
+        return [finding.text for finding in list_direct_failures(node).values()]
     return list(filter(None, node.engine.causes.describe_hosts(class_id, node.context.now()).values()))
 
 

@@ -38,6 +38,7 @@ STANDSTILL_WARNING_S = 40.0
 STANDSTILL_CRITICAL_S = 300.0
 DOMAINS_LOST_MIN = 3
 """Direct delivery has failed as a whole when this many domains are lost, and no MX host has answered since."""
+NO_MX_HOST = "no MX host of any domain can be reached"
 LOW_HEADROOM_PERMILLE = 500
 REPLY_OVERDUE_S = 30.0
 """Applications commonly give up on a reply after this time, although RFC 5321 asks them to wait for minutes."""
@@ -138,6 +139,18 @@ def judge(facts: HealthInputs, bounds: Bounds = DEFAULT_BOUNDS) -> list[Finding]
     return merge_findings(_bound(list(_join_nodes(_fold_effects(merge_findings(named)), facts))))
 
 
+def rate_direct_failure(findings: Iterable[Finding]) -> Level:
+    """Return the level at which a node has found that it reaches no MX host, which it advertises."""
+    own = (finding for finding in findings if finding.variant is not Variant.SECOND_HAND)
+    return max((finding.level for finding in own if finding.cause == Cause.DIRECT_DELIVERY_FAILS), default=NOTE)
+
+
+def describe_direct_failure(node: str, level: Level) -> Finding:
+    """Return the finding for a node that advertises that it reaches no MX host."""
+    finding = _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", f"{NO_MX_HOST} (at node {node})", level)
+    return replace(finding, variant=Variant.SECOND_HAND)
+
+
 def _build_finding(cause: Cause, subject: str, text: str, level: Level | None = None) -> Finding:
     """Build a finding, with the usual level of its cause unless `level` is given."""
     return Finding(cause, subject, cause.level if level is None else level, tidy_line(text))
@@ -208,7 +221,7 @@ def _judge_quiet_faults(facts: HealthInputs, known: Sequence[Finding]) -> Iterat
             text = f"{item.host} has taken no mail of {route} for {duration(item.lasted_s)}: {item.reason}"
             yield _build_finding(Cause.EXIT_REFUSING, item.host, text)
     if facts.is_port_suspected and subjects.isdisjoint({"mx", DNS_SUBJECT}):
-        text = "no MX host of any domain can be reached; outgoing connections to port 25 may be blocked"
+        text = f"{NO_MX_HOST}; outgoing connections to port 25 may be blocked"
         finding = _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", text, WARNING)
         yield replace(finding, advice=CLOSED_TO_MX if len(facts.members) > 1 else "")
 
@@ -353,7 +366,7 @@ def _describe_domain(domain: Exit, route: Route, facts: HealthInputs) -> Finding
     elif facts.direct_failures:
         finding = facts.direct_failures[0]
     elif all_are_lost:
-        finding = _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", "no MX host of any domain can be reached")
+        finding = _build_finding(Cause.DIRECT_DELIVERY_FAILS, "mx", NO_MX_HOST)
         finding = replace(finding, advice=tidy_line(f"# For example, {domain.name}: {domain.reason}"))
     else:
         text = _add_reason(f"{domain.name} takes no mail", [domain])

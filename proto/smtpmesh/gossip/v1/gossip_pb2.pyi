@@ -793,6 +793,7 @@ class NodePayload(_message.Message):
     COUNTS_MACHINES_FIELD_NUMBER: _builtins.int
     SHARES_EVIDENCE_FIELD_NUMBER: _builtins.int
     DOUBTS_MX_FIELD_NUMBER: _builtins.int
+    MX_FAILURE_LEVEL_FIELD_NUMBER: _builtins.int
     CANNOT_STORE_FIELD_NUMBER: _builtins.int
     NO_DIRECT_LINK_FIELD_NUMBER: _builtins.int
     FORWARDS_CALLS_FIELD_NUMBER: _builtins.int
@@ -831,6 +832,8 @@ class NodePayload(_message.Message):
     """it answers the failures in LoadPayload.evidence with its successes"""
     doubts_mx: _builtins.bool
     """its attempts suggest that it reaches no MX host at all"""
+    mx_failure_level: _builtins.int
+    """of its finding `direct-delivery-fails`: 1 is a warning, 2 critical; 0 if it has none"""
     cannot_store: _builtins.bool
     """it lacks its database or a required keeper"""
     forwards_calls: _builtins.bool
@@ -892,6 +895,7 @@ class NodePayload(_message.Message):
         counts_machines: _builtins.bool = ...,
         shares_evidence: _builtins.bool = ...,
         doubts_mx: _builtins.bool = ...,
+        mx_failure_level: _builtins.int = ...,
         cannot_store: _builtins.bool = ...,
         no_direct_link: _abc.Iterable[_builtins.str] | None = ...,
         forwards_calls: _builtins.bool = ...,
@@ -901,7 +905,7 @@ class NodePayload(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

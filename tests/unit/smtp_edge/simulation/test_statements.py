@@ -125,7 +125,10 @@ def test_a_branch_shows_the_used_up_quota_of_its_gateway_which_is_told_once(mesh
     assert receiver.titles == ["WARNING: the quota of main is used up, and mail waits"]
 
 
-def test_direct_delivery_that_fails_at_the_gateway_shows_at_a_branch_and_in_forecasts(mesh, monkeypatch, tmp_path):
+@pytest.mark.parametrize("has_notices", [False, True])
+def test_direct_delivery_that_fails_at_the_gateway_shows_at_a_branch_and_in_forecasts(
+    mesh, monkeypatch, tmp_path, has_notices
+):
     def is_stuck(node):
         return "all its mail waits" in show_what_if(ask_for(mesh, "WhatIf", node), is_load_given=False)
 
@@ -134,7 +137,8 @@ def test_direct_delivery_that_fails_at_the_gateway_shows_at_a_branch_and_in_fore
     mesh.relay("gw", [])
     mesh.relay("b", [], reaches_mx=False)
     mesh.route("direct", via=["mx"])
-    receiver.connect()
+    if has_notices:
+        receiver.connect()
     mesh.run(5)
     assert not is_stuck("b")
     mesh.kill("internet")
@@ -144,7 +148,11 @@ def test_direct_delivery_that_fails_at_the_gateway_shows_at_a_branch_and_in_fore
     for node in ("gw", "b"):
         assert [(item.key, item.critical) for item in mesh.health(node)] == [("direct-delivery-fails:mx", True)]
         assert is_stuck(node)
-    assert receiver.titles == ["CRITICAL: direct delivery fails"]
+    assert receiver.titles == ["CRITICAL: direct delivery fails"] * has_notices
+    mesh.restart("internet")
+    mesh.run(600)
+    assert not mesh.health("b")
+    assert not is_stuck("b")
     mesh.kill("gw")
     mesh.run(30)
     assert is_stuck("b")
