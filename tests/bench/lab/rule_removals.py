@@ -310,6 +310,11 @@ REMOVALS = {
         "mean delay",
         Patch(HangDetector.is_unresponsive, "if self.state is HangState.SLOW:", "return False\n    if False:"),
     ),
+    "last connection": Removal(
+        scenarios.domain_hangs_at_small_host,
+        "mean delay",
+        Patch(MeasuredLink._spares_last_connection, "return answers_other_mail and", "return False and"),
+    ),
     "freed connection": Removal(
         scenarios.dead_sessions_fill_host,
         "mean delay",

@@ -132,6 +132,16 @@ def dead_sessions_fill_host(mesh: Mesh) -> Span:
     return only_host_hangs_for_good(mesh, "rcpt", 3)
 
 
+def domain_hangs_at_small_host(mesh: Mesh) -> Span:
+    """The only host allows three connections, and leaves a burst for one domain unanswered."""
+    mesh.host("only", reply_delay_s=0.05, connections_max=3)
+    mesh.relay("a", ["only"])
+    mesh.hang("only", "rcpt", recipient="*@dead.test", delay_s=1e6, until=80)
+    burst(mesh, "a", 20, at=5, domain="dead.test")
+    mesh.load("a", 0.5, until=80)
+    return Span(20, 80)
+
+
 def host_hangs_at_rcpt(mesh: Mesh) -> Span:
     """A host with a backup answers probes, but no RCPT, for a minute."""
     return host_hangs_after_dot(mesh, "rcpt")

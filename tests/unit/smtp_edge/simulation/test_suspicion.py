@@ -124,6 +124,18 @@ def test_mail_leaves_its_dead_sessions_when_a_silent_domain_answers_again():
         assert mesh.run(85).queued == 0
 
 
+@pytest.mark.parametrize("connections_max", [2, 3])
+def test_the_tests_of_a_silent_domain_leave_a_connection_to_other_mail(mesh, connections_max):
+    mesh.host("main", reply_delay_s=0.05, connections_max=connections_max)
+    mesh.relay("a", ["main"])
+    mesh.hang("main", "rcpt", recipient="*@dead.test", delay_s=1e6, until=80)
+    mesh.load("a", 40, since=5, until=5.5, domain="dead.test", even=True)
+    mesh.load("a", 0.5, until=110, even=True)
+    mesh.run(115)
+    assert max(mesh.ledger.delays(20, 80, mesh.now)) < 2
+    assert mesh.queued == 0
+
+
 def test_mail_for_a_single_domain_leaves_soon_after_a_short_hang(mesh):
     mesh.host("main")
     mesh.relay("a", ["main"])
