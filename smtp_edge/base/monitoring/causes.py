@@ -1477,8 +1477,8 @@ class Cause(enum.StrEnum):
         step="End the drain of a node: smtpmesh node undrain NAME",
         text="""
             Every running node is [drained](operations.md#restart-a-node) or overloaded, so all clients are turned away.
-            Run `smtpmesh node undrain` on one of them. Alerts and [notices](notices.md#when-you-are-told) leave time for
-            an upgrade.
+            Run `smtpmesh node undrain` on one of them. Alerts and [notices](notices.md#when-you-are-told) leave time
+            for an upgrade.
         """,
     )
     HOST_DRAINED = Entry(
