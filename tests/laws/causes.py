@@ -130,7 +130,7 @@ class Record(NamedTuple):
 
 
 RECORDS = {
-    "a host leaves a burst for one domain unanswered": Record(pairs=12, delay_s=49),
+    "a host leaves a burst for one domain unanswered": Record(pairs=10, delay_s=36),
     "one host refuses a burst, and the next has a low rate": Record(pairs=3, delay_s=25),
     "a probe stays in a dead session": Record(pairs=1, delay_s=25),
     "much of a backlog is refused or unanswered": Record(pairs=2),
