@@ -2,15 +2,13 @@
 #   docker build -t smtpmesh -f deploy/Dockerfile .
 # It has the extras speed, notify, postgres and aws. `--build-arg EXTRAS=ldap,sql` adds others; docs/install.md lists them.
 # Without a file at SMTPMESH_CONFIG, variables such as SMTPMESH_SMART_HOSTS set up a single relay: docs/deploy.md.
-ARG BASE=docker.io/library/debian:bookworm-slim
+ARG BASE=docker.io/library/python:3.15-slim
 FROM ${BASE} AS system
-RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends python3 ca-certificates \
- && rm -rf /var/lib/apt/lists/* \
- && groupadd -g 10025 smtpmesh && useradd -r -u 10025 -g 10025 -d /var/lib/smtpmesh -m smtpmesh
+RUN groupadd -g 10025 smtpmesh && useradd -r -u 10025 -g 10025 -d /var/lib/smtpmesh -m smtpmesh
 ENV PATH=/opt/smtpmesh/bin:$PATH
 
 FROM system AS build
-RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv git
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends git
 # The libraries come first, so that a change of the source does not install them again.
 COPY deploy/requirements-build.lock deploy/requirements-extras.lock /src/deploy/
 RUN python3 -m venv /opt/smtpmesh && python3 -m venv /tools \

@@ -7,8 +7,6 @@ gets into them. The output folder appears only when they have passed `bench ship
 they have passed.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib
@@ -18,6 +16,8 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
+import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -26,9 +26,11 @@ from deploy.version import ROOT, find_version, git
 LOCKS = ("requirements.lock", "requirements-extras.lock")
 PARTS = {"wheel": "python", "git": "python", "debian": "debian", "image": "image", "compose": "image", "chart": "image"}
 """The parts of the trial, each with the kind of files that it needs."""
+OWN_PYTHON = "/opt/python"
+"""The folder of Python in the systems that `bootstrap` makes."""
 OWN_BASE = "localhost/smtpmesh-base"
 BOOTSTRAP = "mmdebstrap"
-"""The value of `--base` with which buildah builds on Debian's packages, and asks no registry."""
+"""The value of `--base` with which buildah builds on a system that `bootstrap` makes, and asks no registry."""
 
 
 class Build:
@@ -181,7 +183,7 @@ def add_build_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--cache", type=Path, default=cache, metavar="FOLDER", help="the default is build/release")
     parser.add_argument("--commit", default="HEAD", help="the default is the last commit")
     parser.add_argument("--extras", default="", metavar="EXTRA,...", help="extras to add to the package and the image")
-    parser.add_argument("--base", default="", metavar="IMAGE", help=f"a Debian image to build on, or {BOOTSTRAP}")
+    parser.add_argument("--base", default="", metavar="IMAGE", help=f"a Debian image with Python, or {BOOTSTRAP}")
 
 
 def has_docker() -> bool:
@@ -196,13 +198,36 @@ def clone_commit(commit: str, folder: Path) -> None:
 
 
 def bootstrap(target: Path, *packages: str) -> None:
-    """Install the smallest system of this machine's Debian release, with some packages, into a folder or tar file."""
+    """Install the smallest system of this machine's Debian release into a folder or tar file.
+
+    It gets some packages, and this version of Python with its commands in /usr/local/bin.
+    """
     included = ",".join(["ca-certificates", *packages])
     suite = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    run("mmdebstrap", "--quiet", "--variant=minbase", f"--include={included}", suite, target)
+    with tempfile.TemporaryDirectory() as folder:
+        stage_python(Path(folder))
+        hooks = [f"--customize-hook=copy-in {folder}/python /opt", f"--customize-hook=copy-in {folder}/bin /usr/local"]
+        run("mmdebstrap", "--quiet", "--variant=minbase", f"--include={included}", *hooks, suite, target)
 
 
-def download_packages(folder: Path, *locks: Path, python: str | Path = "/usr/bin/python3") -> None:
+def stage_python(folder: Path) -> None:
+    """Create `python` in a folder, which runs once it is moved to `OWN_PYTHON`, and `bin` with links to that place.
+
+    It is conda-forge's build, which needs no libraries from the system. It is made to trust the system's authorities.
+    """
+    version = sysconfig.get_python_version()
+    prefix = folder / "python"
+    places = ["--prefix", prefix, "--relocate-prefix", OWN_PYTHON, "--always-copy"]
+    packages = ["--override-channels", "--channel=conda-forge", f"python={version}"]
+    run("micromamba", "create", "--yes", "--quiet", *places, *packages)
+    (prefix / "ssl/cert.pem").unlink()
+    (prefix / "ssl/cert.pem").symlink_to("/etc/ssl/certs/ca-certificates.crt")
+    (folder / "bin").mkdir()
+    for name in ("python3", f"python{version}"):
+        (folder / "bin" / name).symlink_to(f"{OWN_PYTHON}/bin/{name}")
+
+
+def download_packages(folder: Path, *locks: Path, python: str = sys.executable) -> None:
     """Download the packages of lock files for a Python, and the tools that build those without wheels."""
     run(python, "-m", "venv", folder / "venv")
     download = [folder / "venv/bin/pip", "download", "-qq", "--dest", folder]

@@ -8,7 +8,6 @@
     python3 deploy/run.py test --changed [COMMIT]   the linters, and the tests of the folders that differ from main
     python3 deploy/run.py test --slow               the slow tests; installs the programs that they need
     python3 deploy/run.py test --release            further seeds and variants, the site and the lowest versions
-    python3 deploy/run.py test --newest             the quick tests under the newest Python that can be installed
     python3 deploy/run.py test PYTEST-ARGUMENTS     pytest alone; put --slow first to install those programs
     python3 deploy/run.py ci [--release] [PART ...] all tests, or some parts of them; the same as .ci/run
     python3 deploy/run.py lint                      ruff, mypy, import contracts, and Biome for the JavaScript
@@ -27,13 +26,16 @@ packages with apt-get and names them; otherwise it prints the command to run.
 """
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
 from typing import NoReturn
 
-if sys.version_info < (3, 11):  # noqa: UP036 - this file has the syntax of Python 3.6, so that it can say so
-    sys.exit(f"smtpmesh needs Python 3.11 or newer, this is {sys.version.split()[0]}")
+if sys.version_info < (3, 15):  # this file has the syntax of Python 3.6, so that the system's python3 gets this far
+    if shutil.which("python3.15"):
+        os.execvp("python3.15", ["python3.15", *sys.argv])
+    sys.exit(f"smtpmesh needs Python 3.15 or newer, this is {sys.version.split()[0]}; put python3.15 on the PATH")
 
 sys.path.insert(0, os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 
@@ -84,8 +86,6 @@ def test(arguments: list[str]) -> int:
     environment.prepare([RUN_LOCK, DEV_LOCK])
     if arguments[:1] == ["--changed"]:
         return changes.test_changed(arguments[1:])
-    if arguments[:1] == ["--newest"]:
-        return parts.test_newest(arguments[1:])
     if arguments[:1] == ["--release"]:
         return parts.test_release(arguments[1:])
     if arguments[:1] == ["--slow"]:

@@ -1,4 +1,4 @@
-"""Runs the README's commands as a visitor does, for the part `visitor` of CI. It needs root.
+"""Runs the README's commands as a visitor does, for the part `visitor` of CI. It needs root and micromamba.
 
     python3 -m deploy.visitor make FOLDER       make the system, and check that it can be entered
     python3 -m deploy.visitor COMMAND FOLDER    run `python3 deploy/run.py COMMAND` in it
@@ -6,8 +6,6 @@
 The system is the smallest one of this machine's Debian release, with only Python. An ordinary user has the committed
 files there, without git. The only network is loopback, so pip takes its packages from a folder.
 """
-
-from __future__ import annotations
 
 import shutil
 import subprocess
@@ -22,7 +20,8 @@ from deploy.version import ROOT, git
 
 USER = "visitor"
 CHECKOUT = f"home/{USER}/smtpmesh"
-ENVIRONMENT = (f"HOME=/home/{USER}", f"USER={USER}", "PATH=/usr/bin:/bin", "PIP_NO_INDEX=1", "PIP_FIND_LINKS=/packages")
+PATH = "/usr/local/bin:/usr/bin:/bin"
+ENVIRONMENT = (f"HOME=/home/{USER}", f"USER={USER}", f"PATH={PATH}", "PIP_NO_INDEX=1", "PIP_FIND_LINKS=/packages")
 ISOLATED = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child")
 ENTER = f"""
 ip link set lo up
@@ -57,7 +56,7 @@ def make_system(system: Path) -> None:
     packages = system.with_name("packages")
     with ThreadPoolExecutor() as beside:
         downloaded = beside.submit(download_packages, packages, Path(RUN_LOCK), Path(DEV_LOCK))
-        bootstrap(system, "python3", "python3-venv")
+        bootstrap(system)
         downloaded.result()
     packages.rename(system / "packages")
     (system / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")

@@ -1,7 +1,5 @@
 """Changes small files and folders durably: a crash or a power cut leaves the old content or the new, never a part."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads files that people name, up to a limit. A wrong name may lead to a huge file, or to a device without an end."""
 
-from __future__ import annotations
-
 import errno
 import io
 from pathlib import Path

@@ -3,8 +3,6 @@
 Times are in seconds unless the name gives another unit.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 ABSTRACT_SCHEME = "unix-abstract:"

@@ -9,8 +9,6 @@ The canonical form is only for comparisons. Mail is stored and sent with its add
 only the host of a mailbox may interpret the local part (RFC 5321 section 2.4).
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable

@@ -12,8 +12,6 @@ One name can mean another server at each node, so the list has each host's addre
     any other server                     the nodes at which it has the same address
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from router.value import value

@@ -1,7 +1,5 @@
 """Provides the exponential decay with which the router's averages and counts forget the past."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import exp, inf
 

@@ -10,8 +10,6 @@ Other nodes assume that a node reaches every domain, so a link is advertised onl
 A node that seems to reach none says so once for all domains (`Domains.doubts_mx`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Container
 

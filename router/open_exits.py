@@ -7,8 +7,6 @@ A refusal is *disproved* when the host accepts the same kind of mail from anothe
 it has blamed the account or itself. The host is then tested at once. If it refuses again, such mail proves no more.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field

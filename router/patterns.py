@@ -13,20 +13,15 @@ match nothing is refused. The time of a look-up does not depend on the number of
 differ only between their first and last `*`, which are tried one by one. The manual is `docs/addresses.md`.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Generic, TypeVar
 from unicodedata import category
 
 from router.addresses import canonical_address, canonical_domain, fold_text, split_address, unicode_domain
-
-T = TypeVar("T")
 
 EVERYTHING = "*"
 NULL_SENDER = "<>"
@@ -171,7 +166,7 @@ class PatternSet:
         return _decode(pattern)
 
 
-class PatternMap(Generic[T]):
+class PatternMap[T]:
     """A value for each of some parsed patterns."""
 
     def __init__(self, kind: PatternKind, values: Mapping[str, T]) -> None:

@@ -1,7 +1,5 @@
 """Defines `Pause`, the growing wait between two tests of a host that has failed or refused mail."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The priorities of mail, and the part of a busy next hop that each of them gets."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

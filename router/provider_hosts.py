@@ -1,7 +1,5 @@
 """Finds the smart hosts of the providers that a message demands in its header, here and at other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 `smtp_edge.base.replies` derives a reading from the text of a reply, and `router.refusals` decides what follows from it.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

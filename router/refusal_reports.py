@@ -1,7 +1,5 @@
 """Takes a node's reports of mail that exits have refused or accepted, which begin and end suspensions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

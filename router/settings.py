@@ -4,8 +4,6 @@ All other constants of the router stand beside the formulas that use them. `benc
 change does.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The terms travel as one value from the configuration to the link, its arcs and t
 field here. If other nodes must know it, it also needs a line in each conversion and a field of `LinkState`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -1,17 +1,14 @@
 """Provides the `value` decorator for immutable classes that are created for every message and so must be fast."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from types import new_class
-from typing import TYPE_CHECKING, TypeVar, dataclass_transform
+from typing import TYPE_CHECKING, dataclass_transform
 
 import msgspec
 
 __all__ = ["replace", "value"]
 
-T = TypeVar("T")
 
 if TYPE_CHECKING:  # mypy checks the names of the fields only for this function
     from dataclasses import replace
@@ -24,7 +21,7 @@ else:
 
 
 @dataclass_transform(frozen_default=True)
-def value(kind: type[T]) -> type[T]:
+def value[T](kind: type[T]) -> type[T]:
     """Turn a class into a frozen `msgspec.Struct`, which is quicker to create, compare and hash than a dataclass.
 
     `dataclasses.replace` and `asdict` accept its instances. The class must have no bases, and only plain defaults.

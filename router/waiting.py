@@ -4,8 +4,6 @@ The router answers `NoHop` if a message cannot leave now. Its `Obstacle` says ex
 coarser `WaitReason` values, which the queue stores and which decide how the delivery waits.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple, Self
 

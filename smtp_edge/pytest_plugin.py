@@ -7,8 +7,6 @@ The marker of the same name gives a fixture its arguments, with paths relative t
 this module in every project that has smtpmesh installed, so it imports the rest only when a test asks for a fixture.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os
@@ -159,7 +157,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any]:
     """Show what the cluster or the mesh did when a test of it fails."""
     outcome = yield
     report = outcome.get_result()

@@ -1,7 +1,5 @@
 """Defines `Reply`, an SMTP reply with its enhanced status code (RFC 5321 section 4.2, RFC 3463)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """A loopback port that refuses connections."""
 
-from __future__ import annotations
-
 import atexit
 import socket
 from functools import cache

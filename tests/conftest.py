@@ -5,8 +5,6 @@ A test is `slow` if it starts a process, needs another program, or takes more th
 exceptions, such as the real cluster in `smoke`, are marked `quick`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import glob

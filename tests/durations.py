@@ -3,8 +3,6 @@
 Tiers go by CPU time, which hardly depends on the load of the machine. It includes the child processes that have ended.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Opens SQLite files for tests. A connection's own `with` commits, but leaves the connection open."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -10,8 +10,6 @@ or a process takes real time. So does code that reads `time.monotonic`, unless t
 `steady_monotonic`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

@@ -1,7 +1,5 @@
 """Waits for a condition, for as long as a busy machine may need."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

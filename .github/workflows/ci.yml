@@ -20,19 +20,19 @@ jobs:
         part: [visitor skipped, lint, slow, simulation, e2e]
     container:
       # The tests install Debian's mail servers as peers, and make namespaces and small file systems.
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init
     steps:
-      - name: Install Python and git
+      - name: Install git
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates git procps python3 python3-venv
+          apt-get install -y -qq --no-install-recommends ca-certificates git procps
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # the tests run earlier releases beside this commit
           persist-credentials: false
-      - name: Install micromamba, which provides Helm and the newest Python
+      - name: Install micromamba, which provides Helm and the Python of the bare system
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

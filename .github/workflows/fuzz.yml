@@ -13,7 +13,7 @@ jobs:
   fuzz:
     runs-on: ubuntu-latest
     timeout-minutes: 30
-    container: debian:12
+    container: python:3.15-bookworm
     strategy:
       fail-fast: false
       matrix:
@@ -39,10 +39,6 @@ jobs:
     env:
       FUZZER: ${{ matrix.fuzzer }}
     steps:
-      - name: Install Python and git
-        run: |
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates git python3 python3-venv
       - uses: actions/checkout@v4
         with:
           persist-credentials: false

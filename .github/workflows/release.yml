@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The packages are for this release of Debian. The trial boots systemd.
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init
       volumes:
         - /cache  # image layers cannot be kept on the container's own overlay file system
@@ -29,13 +29,17 @@ jobs:
       - name: Install the programs of the build and the trial
         run: |
           apt-get update -qq
-          apt-get install -y -qq ca-certificates git openssl python3 python3-venv binutils iproute2 procps chromium \
+          apt-get install -y -qq ca-certificates git openssl python3-venv binutils iproute2 procps chromium \
             libatomic1 mmdebstrap systemd-container buildah podman podman-compose runc netavark aardvark-dns iptables
           git config --system --add safe.directory '*'
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # the version and the trial of an upgrade need the history
           persist-credentials: false
+      - name: Install micromamba, which provides the Python of the trial's systems
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - name: Check that the tag is the version of its commit
         run: test "v$(python3 deploy/version.py)" = "$GITHUB_REF_NAME"
       # The other parts of the trial start podman or a kubelet, which need controllers in nested control groups. This

@@ -28,7 +28,7 @@ def test_changed(arguments: list[str]) -> int:
     base = arguments[0] if arguments else "main"
     try:
         files = list_changed_files(base)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return fail(f"git cannot compare this checkout with {base}; name a commit, as in: test --changed HEAD")
     paths = select_tests([*files, *list_importers(files)])
     if not paths:

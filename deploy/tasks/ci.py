@@ -12,7 +12,7 @@ from deploy.tasks.parts import SLOW_PARTS
 from deploy.tasks.shell import INTERRUPTED, fail, say
 
 CI_PARTS = ("visitor", "skipped", "lint", *SLOW_PARTS)
-RELEASE_PARTS = ("release", "alone", "newest", "upgrades")
+RELEASE_PARTS = ("release", "alone", "upgrades")
 README_COMMANDS = ("demo", "test")
 
 
@@ -44,7 +44,7 @@ def prepare_parts(names: set[str]) -> None:
     """Install what this set of parts needs on this machine."""
     if names:
         environment.prepare([RUN_LOCK, DEV_LOCK])
-    if names - {"quick", "lint", "simulation", "newest"}:
+    if names - {"quick", "lint", "simulation"}:
         programs.install_peers()
 
 

@@ -1,11 +1,10 @@
-"""Lists and installs the other programs that tests need: real peers, tools and the newest Python."""
+"""Lists and installs the other programs that tests need: real peers and tools."""
 
 import glob
 import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,8 +13,6 @@ from deploy.tasks.environment import NO_COMPILE
 from deploy.tasks.shell import PYTHON, ROOT, VENV, say
 
 PEERS = os.path.join(VENV, "peers")
-PYTHON_MAX = (3, 15)
-"""The newest Python for which all packages of the lock files have wheels."""
 APT_PEERS = {
     "swaks": "swaks",
     "postfix": "postfix",
@@ -49,7 +46,7 @@ APT_PEERS = {
 APT_LIBRARIES = {
     "TLS in swaks": "libnet-ssleay-perl",
     "playwright's driver": "libatomic1",
-    "the build of the Debian package": "python3-venv",
+    "Mailman's environment": "python3-venv",
     "ldap: in postmap": "postfix-ldap",
     "mysql: in postmap": "postfix-mysql",
     "pgsql: in postmap": "postfix-pgsql",
@@ -81,7 +78,9 @@ PIP_PEERS = {
     "standardwebhooks": ["standardwebhooks==1.1.0"],
 }
 """Programs from the Python package index, each in an environment of its own, since their libraries differ from ours."""
-VISITOR_TOOLS = ("iproute2", "mmdebstrap", "python3-venv")
+PEER_PYTHONS = {"mailman": "/usr/bin/python3"}
+"""The programs that need an older Python. From 3.13 on, Mailman asks for `nntplib`, which the index does not have."""
+VISITOR_TOOLS = ("iproute2", "mmdebstrap")
 """The Debian packages that make and enter the system of the part `visitor`."""
 
 
@@ -117,21 +116,6 @@ def install_helm() -> None:
 def install_biome() -> str | None:
     """Install the linter for JavaScript, unless the machine has it. Return its path, or None."""
     return shutil.which("biome") or install_conda("biome", "biome=2.4", "biome")
-
-
-def install_newest_python() -> str | None:
-    """Return the path of conda-forge's newest Python up to `PYTHON_MAX`, or None if it cannot be installed."""
-    major, minor = PYTHON_MAX
-    return install_conda(f"python{major}.{minor}", f"python<{major}.{minor + 1}", "python")
-
-
-def find_newest_python() -> str | None:
-    """Return the path of the newest Python on the PATH that works and is newer than this one, or None."""
-    for minor in range(PYTHON_MAX[1], sys.version_info[1], -1):
-        python = shutil.which(f"python3.{minor}")
-        if python and subprocess.call([python, "-c", ""], stderr=subprocess.DEVNULL) == 0:  # pyenv has empty shims
-            return python
-    return None
 
 
 def install_conda(folder: str, package: str, command: str) -> str | None:
@@ -177,7 +161,8 @@ def install_pip(package: str, requirements: list[str]) -> None:
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     words = [os.path.join(target, "bin", "python"), "-m", "pip", "install", "--quiet", "--no-input", NO_COMPILE]
     words += requirements
-    if subprocess.call([PYTHON, "-m", "venv", target], **quiet) or subprocess.call(words, **quiet):
+    python = shutil.which(PEER_PYTHONS.get(package, PYTHON)) or PYTHON
+    if subprocess.call([python, "-m", "venv", target], **quiet) or subprocess.call(words, **quiet):
         say(f"pip failed; tests that need {package} will be skipped")
         shutil.rmtree(target, ignore_errors=True)
         return

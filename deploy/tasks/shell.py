@@ -8,7 +8,6 @@ from typing import IO
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 VENV = os.path.join(ROOT, os.path.expanduser(os.environ.get("SMTPMESH_VENV") or ".venv"))
-"""`test --newest` sets the variable. Tests that run `deploy/run.py` inherit it, because their Python needs that one."""
 PYTHON = os.path.join(VENV, "bin", "python")
 INTERRUPTED = 130
 """The exit code after Ctrl-C."""

@@ -1,7 +1,5 @@
 """Helper functions that build, read and verify the X.509 certificates of cluster members. They do no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from datetime import datetime, timedelta
 
@@ -85,7 +83,7 @@ def is_authority(certificate: x509.Certificate) -> bool:
     """Return True if the certificate may sign other certificates."""
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, ValueError:
         return False
 
 
@@ -93,7 +91,7 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
     """Return True if the authority's key signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 
@@ -116,6 +114,6 @@ def uris_of(certificate: x509.Certificate) -> list[str]:
     """Return the URIs among the certificate's subject alternative names."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except x509.ExtensionNotFound, x509.DuplicateExtension, ValueError:
         return []
     return names.get_values_for_type(x509.UniformResourceIdentifier)

@@ -4,8 +4,6 @@ Nodes that were set up on the same day expire on the same day, so the warning co
 module does no I/O.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from dataclasses import dataclass

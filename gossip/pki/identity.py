@@ -13,8 +13,6 @@ While an authority is replaced, the nodes carry the old and the new one in a sin
 with a certificate of either of them is a member. `docs/security.md` says what this protects, and what it does not.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

@@ -18,8 +18,6 @@ ECDSA signatures are not unique, so compare revocations by body or by node id, n
 value and its encoding. `Identity.check_revocation` verifies the signature.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Reads and writes the `*.revoked` files of `smtpmesh revoke`, each of which holds one signed revocation."""
 
-from __future__ import annotations
-
 import base64
 import re
 from pathlib import Path

@@ -10,8 +10,6 @@ certificate are dropped, and repair fetches them later. An expired record leaves
 of it comes back.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable, Iterable, MutableMapping

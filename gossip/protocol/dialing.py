@@ -5,8 +5,6 @@ neighbour refuses the connection or a short time has passed, so that a quick res
 no routes. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass

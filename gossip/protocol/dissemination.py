@@ -7,8 +7,6 @@ announced record does not arrive in time (graft). Reports of failed or degraded 
 every peer at once. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

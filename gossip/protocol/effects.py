@@ -3,8 +3,6 @@
 The state machine does no I/O itself. `gossip.transport.service` or a simulator carries out the actions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossip.linkstate import NodeId

@@ -8,8 +8,6 @@ the limit is doubled. If none does, or none can be asked, the link is withdrawn 
 A node that was paused suspects nobody until a grace period is over, because the silence was its own fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 

@@ -13,8 +13,6 @@ Every method takes `now` (monotonic seconds) and most take `wall` (Unix seconds,
 shell is to do (`effects`); nothing here reads a clock, a socket or a random source of its own.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence

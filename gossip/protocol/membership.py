@@ -7,8 +7,6 @@ neighbours are the next ones on both sides of each ring. A union of random cycle
 unreachable member is skipped from both sides.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping

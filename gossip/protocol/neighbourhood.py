@@ -4,8 +4,6 @@ The overlay (`membership`) names the neighbours, and skips those that cannot be 
 closed the link. A member is reachable if a path of two-way sessions leads to it, according to the SESSIONS records.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

@@ -7,8 +7,6 @@ A removal is not a revocation. It covers the member's runs up to an epoch, and a
 one. It applies only while the member is away, so nobody can hide a node that works.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 

@@ -11,8 +11,6 @@ with one key would do that forever, so after a few rounds a duplicate identity i
 delayed.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence, Sized

@@ -5,8 +5,6 @@ that neither end wants is closed. When a session is lost, its peer is dialled ag
 module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossip.linkstate import Kind, NodeId, Sessions

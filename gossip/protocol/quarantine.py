@@ -4,8 +4,6 @@ It limits the signature checks that one peer can cause, temporarily refuses peer
 permanently refuses revoked ones. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

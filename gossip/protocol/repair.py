@@ -6,8 +6,6 @@ is missing. A node that has just joined and holds far less than its peer downloa
 chunks. If that peer is lost, the download continues from another one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 

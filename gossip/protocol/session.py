@@ -5,8 +5,6 @@ degradations, recoveries and refreshes. A burst of other changes therefore delay
 frame. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossip.linkstate import Key, Urgency

@@ -5,8 +5,6 @@ between a fixed minimum and maximum. A node whose own timer runs late gives its 
 al. 2018, section IV). This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

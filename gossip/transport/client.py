@@ -3,8 +3,6 @@
 Also defines `PeerStream`, which represents either end of a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl
@@ -106,7 +104,7 @@ async def look_up(seed: str) -> list[str]:
         return []
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     hosts = (str(address[0]) for *_, address in found)
     return [f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}" for ip in hosts]

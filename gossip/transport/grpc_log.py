@@ -5,8 +5,6 @@ pipe. Lines about refused handshakes become `gossip.handshake_refused` events. T
 and those with `OTHER_NODE` are dropped, and everything else passes unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ lets gRPC choose, since second copies over a long link are faster that way. A se
 a new server takes over the port when a reload sets `mesh.forward_calls`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -5,8 +5,6 @@ read only the list of the node's starts (runs) in a memo, to see which earlier m
 forgery. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime
 

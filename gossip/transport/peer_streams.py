@@ -6,8 +6,6 @@ address is not known before the first contact, so a plain TLS handshake fetches 
 readable error if the node belongs to another cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -3,8 +3,6 @@
 See `gossip.transport.memos`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
@@ -79,6 +77,6 @@ async def _ask(identity: Identity, address: str) -> list[Recalled]:
         async with open_channel(identity, keeper.node_id, address) as channel:
             answer: pb.RecallResponse = await pb_grpc.GossipStub(channel).Recall(pb.RecallRequest(), timeout=FIRST_S)
         memos = [decode_memo(memo) for memo in (*answer.earlier, answer.memo)]
-    except (OSError, grpc.RpcError, IdentityError, WireError):
+    except OSError, grpc.RpcError, IdentityError, WireError:
         return []
     return [Recalled(keeper.name, memo.body if is_written_by(identity, memo, at) else b"") for memo in memos]

@@ -11,8 +11,6 @@ A seed stands for all addresses of its name. An address is dialled in one of the
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Supplies a gRPC server with its certificate and trusted authorities, and replaces them after a renewal."""
 
-from __future__ import annotations
-
 import grpc
 
 from gossip.pki.identity import Identity

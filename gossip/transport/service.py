@@ -3,8 +3,6 @@
 The streams with peers are in `gossip.transport.peer_streams`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

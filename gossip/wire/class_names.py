@@ -4,8 +4,6 @@ A link lists up to `PLAIN_MAX` names as they are. Further names are compressed, 
 one record.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Encodes gossip frames and records as protocol buffers, and decodes and validates those that arrive."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable

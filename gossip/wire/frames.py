@@ -3,8 +3,6 @@
 `gossip.wire.codec` encodes them as protocol buffers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossip.linkstate import Key, NodeId, Payload, Urgency, Version

@@ -4,8 +4,6 @@ Texts are shortened, links and classes that do not fit are left out, and a long 
 records (shards). For everything that is left out, a log message (complaint) is returned. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import NamedTuple

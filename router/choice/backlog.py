@@ -4,8 +4,6 @@ The others advertise their backlogs by gossip, with the rates at which the mail 
 not list has no mail there. Together the figures tell how long the cluster needs for the mail of a class.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Defines what the router knows about the next hops of one destination class."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from router.choice.exclusions import Exclusion, ExclusionReason

@@ -8,8 +8,6 @@ one class far more than it gains for the other, as with a small batch beside a l
 A class never cedes to one of lower priority, and always keeps an exit. Urgent mail cedes nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Defines the `RoutingContext` of one message that is being routed, and the `Choice` in which routing ends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from router.binding import Binding

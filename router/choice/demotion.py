@@ -7,8 +7,6 @@
 A demoted host also takes the mail that has no better host. It gets neither its promised share nor messages as tests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 

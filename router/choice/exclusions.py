@@ -1,7 +1,5 @@
 """Defines the values in which `router.choice.gate` answers whether a message may use a next hop."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

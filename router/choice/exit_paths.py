@@ -13,8 +13,6 @@ that the router would really choose. A path is allowed by one of these rules:
 The tiers cache the paths for as long as the graph does not change. Only the exclusions are added for each message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from router.choice import gate

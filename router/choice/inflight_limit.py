@@ -5,8 +5,6 @@ exits, each may have `speed * horizon` messages in flight. A slow exit then gets
 horizon shrinks to the time that the cluster still needs, so that all exits finish together.
 """
 
-from __future__ import annotations
-
 import math
 
 from router.choice.backlog import Backlogs

@@ -5,8 +5,6 @@ message takes the first one that is not excluded. For each exit, this node's lin
 compete as they do in a tier. `router.binding` says which nodes count, and keeps them to the same exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@
 cause, if they find one. A `NoHop` is built from an exact `Obstacle`, and its `reason` is the broader `WaitReason`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from router.choice import exit_paths, gate

@@ -1,7 +1,5 @@
 """Holds this node's links to the other nodes, and searches the paths through them when a message needs them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ host that is owed mail comes before all tiers, but no mail waits for it. A node 
 message to a peer together with the debt for it.
 """
 
-from __future__ import annotations
-
 from router.choice.class_view import ClassView
 from router.decision import Hop
 

@@ -8,8 +8,6 @@ A host that yields still gets its promised share, the mail that is late, and the
 yields to a backup, unless it is one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ A node *feeds* an exit if it has a link to the exit that is not full. Mail that 
 to the same exit by a longer path, because that would add a transfer and no throughput.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Sequence

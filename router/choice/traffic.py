@@ -1,7 +1,5 @@
 """Measures how the mail of one class moves through a node, and keeps the credit that its peers have granted."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field

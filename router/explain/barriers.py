@@ -4,8 +4,6 @@ The search goes backwards from that node, along the links that have ever worked,
 still reaches. A link that has never been open explains nothing, because the mail did not need it before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes each link as a candidate for a message: its measurements, its part of the mail, and the verdict on it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Tiers, shares, paths and forecasts leave them out, so that these agree with the states that are shown beside them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

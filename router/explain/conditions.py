@@ -5,8 +5,6 @@ metrics and the findings show, is steadier: a hop keeps it while a message tests
 A failure is shown only while `router.health.evidence` says that it holds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The answers use the same data as the choice itself. Flows take seconds in a larg
 functions that another thread can call.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -318,7 +316,7 @@ class Explanations:
             classes = [describe() for describe in prepared]
             as_it_is = forecast_period(classes, accounts, Hypothesis(), period_s)
             if_failed = forecast_period(classes, accounts_then, hypothesis, period_s)
-            return tuple(map(WhatIfAnswer, class_ids, as_it_is, if_failed))
+            return tuple(map(WhatIfAnswer, class_ids, as_it_is, if_failed, strict=True))
 
         return compute
 

@@ -5,8 +5,6 @@ quota runs out, and the result is the mean of the phases. In each phase, an acco
 Every message is assumed to have one recipient.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Defines the values in which the router shows its decisions to operators, sinks and the admin API."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

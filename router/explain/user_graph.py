@@ -5,8 +5,6 @@ This node's links appear with the scores by which it chooses, and those of other
 Nodes are named by hop ids, so a sink can answer with a node of a path. Only links that may carry mail now are edges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Says why each link was or was not chosen for a message, in words for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -18,8 +18,6 @@ full. An exit that has not been full lately has no measured capacity. It is assu
 limits allow, so that no backlog and no overflow is predicted from a guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise

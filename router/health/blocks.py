@@ -4,8 +4,6 @@ Only later reports show such a block, so the caller says when it begins and ends
 while the block lasts. The tests are therefore a small share of the domain's mail, and are spaced in time as well.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ loses every sixth connection would be SUSPECT every few seconds, and DOWN every 
 that began before the last HALF_OPEN is ignored (an attempt may hang for minutes); a success always counts.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

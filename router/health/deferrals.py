@@ -8,8 +8,6 @@
 No mail is held back because of this. Operators are told, and the waiting mail is retried when such an outage ends.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 

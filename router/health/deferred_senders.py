@@ -4,8 +4,6 @@ Such a 4yz reply is about its message, so other senders are not slowed down. The
 goes one message after each pause, because receivers count such attempts against the node's address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 SMTP replies show none of this, so the node passes it in. `router.choice.demotion` ranks the affected hosts lower.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ because a probe will show its end. Each node advertises the keys of its faults, 
 success. `router.open_exits` retries the mail that has waited for a RESOLVED fault.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Defines `Fault`, the common form in which all detectors report to operators."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import math

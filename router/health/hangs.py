@@ -19,8 +19,6 @@ cause.
 MAIL and the final dot still gets each new message at once, because the unanswered mail may be the cause.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ or unreachable node no longer changes, so it says nothing about the present. Lim
 may still be sending, and keeps its part of them (`router.limits.presence`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

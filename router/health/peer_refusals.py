@@ -5,8 +5,6 @@ says so in the transfer. The receiver then sends no more of that mail towards th
 next message goes there again, and either tests the exit or comes back with a new report.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

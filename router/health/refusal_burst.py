@@ -20,8 +20,6 @@ applies to a whole account, so all routes and nodes count together (`router.heal
 such as a bounce, counts only at a host that has refused nothing but reports.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Hashable

@@ -5,8 +5,6 @@ bad message. So each node advertises its `RefusalCounts`. When a peer's counts i
 as if those refusals had just happened here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 

@@ -11,8 +11,6 @@ failure at a smart host counts only as far as the mail does not explain it:
 `router.links.scores` adds the counts of other nodes.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ row, the domain is *silent*: its mail tests the host one message at a time, so t
 Any reply about the domain ends that. The domains of a message for several count together, as one name.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ If one slow reply cannot explain the silence, the link's breaker is SUSPECT unti
 left to the breaker, and a lasting silence to `router.health.hangs`.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass

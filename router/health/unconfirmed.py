@@ -10,8 +10,6 @@ refusals against an account, so a few retries decide for all messages whose repl
     CONFIRMED   refused `CHECKS_COUNT` of them again      bounces without a retry
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from dataclasses import dataclass, field

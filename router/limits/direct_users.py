@@ -5,8 +5,6 @@ many *direct users* as its limits suit. Each member computes them from the gossi
 members disagree for a moment, the account has one user more or less, and its limits are divided all the same.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

@@ -14,8 +14,6 @@ out. Tests may prolong a lock-out, so a pause that outlasts a minute has *quiet 
 mail after one, the next pause begins with it. The nodes need no agreement on them, because their pauses begin together.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Parses and represents one sending limit, such as `14/second`, `10000 recipients/day` or `50000/calendar month`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Reads from the gossip database which other nodes share a limit, and what they report about it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -8,8 +8,6 @@ because fractions could put one message too many into a period.
 A node that does not advertise the limit keeps an equal part.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from fractions import Fraction

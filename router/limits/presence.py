@@ -7,8 +7,6 @@ rate or a number of connections costs only refusals, and most members that are a
 Parts and the majority are counted in machines, because workers share the fate of their machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from fractions import Fraction
 

@@ -7,8 +7,6 @@ allowed to, the limit is the account's. The period is unknown, so this must be t
 In doubt a limit counts as one for each address, because needless transfers cost less than unused limits.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
@@ -53,9 +51,9 @@ class RateScope:
         most that were accepted. Comparing them among nodes shows whether the limit is the account's or each address's.
         """
         counts = [count + others for count in self._count_since(began)]
-        self._fewest = tuple(map(min, counts, self._fewest or counts))
+        self._fewest = tuple(map(min, counts, self._fewest or counts, strict=True))
         self._kept_until = min(self._kept_until, now + EVIDENCE_KEPT_S)
-        self._most = tuple(map(max, self._count_since(now), self._most))
+        self._most = tuple(map(max, self._count_since(now), self._most, strict=True))
 
     def refuse_test(self, began: float, others: int) -> None:
         """Record how little mail the host had accepted before it refused a test message while throttling.
@@ -64,7 +62,7 @@ class RateScope:
         limit.
         """
         counts = [count + others for count in self._count_since(began)[:SHORT_SPANS]]
-        self._fewest = (*map(min, counts, self._fewest), *self._fewest[SHORT_SPANS:])
+        self._fewest = (*map(min, counts, self._fewest, strict=False), *self._fewest[SHORT_SPANS:])
 
     def keep_finding(self, now: float) -> None:
         """Put off the end of the finding, because a new trial by all nodes could close the host for long."""
@@ -83,7 +81,7 @@ class RateScope:
         """
         counts = self._count_since(now)
         del self._accepted_at[: len(self._accepted_at) - counts[-1]]
-        self._most = tuple(map(max, counts, self._most))
+        self._most = tuple(map(max, counts, self._most, strict=True))
         if now > self._kept_until:
             self._fewest = ()
             self._most = counts

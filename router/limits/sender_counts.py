@@ -5,8 +5,6 @@ of two is right, and they can be merged in any order and any number of times. A 
 *run*) after each start, so that it never has to continue a count of which it may have lost the end.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ At other times every direct user keeps its own link, so that the faults of one m
 Each member decides for itself from the reports in gossip. If two disagree for a moment, they divide the rate as usual.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Builds what this node tells the other nodes about its links, and notices when that is out of date."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Mapping

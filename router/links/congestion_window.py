@@ -19,8 +19,6 @@ A window that this node does not fill says nothing about the next hop, and does 
 window may be set to a remembered size (`router.links.warm_start`).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Reads what the outcome of an attempt says about the limits of its hop."""
 
-from __future__ import annotations
-
 from router.decision import ACCEPTED, AttemptOutcome, HopKind, OutcomeKind
 from router.limits.learned import LONG_PAUSE_S
 from router.limits.limit import UNITS_S

@@ -8,8 +8,6 @@ latency        the time from MAIL to the final reply                           d
 capacity       messages a second, in the seconds in which the link was full    when a link is full; forecasts
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Asks all detectors about a link. Whatever operators are shown about a hop's trouble begins at `list_faults`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice

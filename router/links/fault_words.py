@@ -4,8 +4,6 @@ A node uses these texts for its own waiting mail, and advertises them for the ma
 no times or counts, so that they stay the same while a fault lasts. They are only shown, and never to senders.
 """
 
-from __future__ import annotations
-
 import re
 
 from router.decision import HopState

@@ -13,8 +13,6 @@ server take turns at them, because a provider limits the connections of an addre
 the connections that the cluster may open is not probed, because that would be one too many.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping

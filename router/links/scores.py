@@ -8,8 +8,6 @@ A host is *poor* for a node if its scores cost it much of its weight in the bala
 cluster if it keeps harming mail. `router.choice.steering` acts on both.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

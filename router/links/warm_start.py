@@ -7,8 +7,6 @@ host, because its limit may be the account's, and all of them may get a backlog 
 MX hosts are left out. They are countless, and they judge a sender by how it treats them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -10,8 +10,6 @@ are at the end of an outage.
     sends again    `HANDOVER_S` later, when the other nodes have given up what they took over
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ Each member advertises a link to every other one. Those parts read all records w
 their work would otherwise grow with the square of the members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple

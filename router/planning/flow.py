@@ -6,8 +6,6 @@ floats can hang the flow algorithms of networkx. On sparse meshes `shortest_augm
 time of the default algorithm.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice

@@ -5,15 +5,13 @@ read-only nevertheless, because one copy serves many messages and sinks. Nodes a
 give equal text and equal results of searches.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 
-MeshGraph: TypeAlias = "nx.DiGraph[str]"
+type MeshGraph = nx.DiGraph[str]
 Attributes = Mapping[str, Any]
 
 

@@ -8,8 +8,6 @@ Mail from another node is not sent anywhere that an earlier node could have reac
 search from its own position, and in a cluster where all nodes reach each other there is nothing left to search.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain, groupby, pairwise

@@ -4,8 +4,6 @@ Such a refusal may be a fault of the provider, or a spam verdict that was not re
 account, so each sender has a *failover budget* of messages at each exit. Only accepted mail refills it; time does not.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from router.addresses import fold_sender

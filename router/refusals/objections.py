@@ -9,8 +9,6 @@ Another host may well accept that message. `router.refusals.treatment` decides w
     FINAL           the message would bounce if it had no other exit       avoids the host for `COSTLIER_WAIT_MAX_S`
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ A *cap* is a quota that a provider enforces with vague 5yz replies. It shows as 
 (`router.health.refusal_burst`). A *stranger* is an unauthenticated client, whose sender address may be forged.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

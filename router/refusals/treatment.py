@@ -9,8 +9,6 @@ distinguish two kinds of reply from a smart host:
 This module reads neither the queue nor a clock. The caller gathers the facts, and acts on the answer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ stranger's server cannot slow down the mail for a provider. Any other site is th
 addresses play no part, because unrelated receivers may share one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property

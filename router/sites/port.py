@@ -4,8 +4,6 @@ The port is *suspected* when several sites in a row cannot be reached. The next 
 Other new domains take another way only while that test is unanswered, so a wrong suspicion ends without diverting mail.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@
 A blocked site gets single test messages at doubling intervals, until it accepts one.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

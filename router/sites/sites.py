@@ -7,8 +7,6 @@ Whenever a connection is free, `next_turn` names the first domain of a queue, an
 Sites are not gossiped, because receivers count and limit each sending address separately.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace

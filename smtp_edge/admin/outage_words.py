@@ -1,7 +1,5 @@
 """The words in which `report`, `monitor` and the console describe an outage."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable, Iterator

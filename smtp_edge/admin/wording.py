@@ -1,7 +1,5 @@
 """Words and figures that the admin service, the commands and the page all show to operators."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime

@@ -24,8 +24,6 @@ Every reload creates new instances, so that files are read again. The previous o
 uses it has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from smtp_edge.base.runtime.watched_files import FileOwner

@@ -3,8 +3,6 @@
 `file` and `dovecot` are built in; others are named by an entry point or as `module:Class`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -62,7 +60,7 @@ async def stop_authenticators(authenticators: Mapping[str, Authenticator]) -> No
         try:
             async with asyncio.timeout(STOP_S):
                 await authenticator.stop()
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             # Event auth.stop_failed: An authenticator raised an exception when it was stopped.
             log.exception("auth.stop_failed", auth=name)
 

@@ -8,8 +8,6 @@ If the connection is lost, open requests fail (454, the client retries), and the
 Protocol: https://doc.dovecot.org/2.3/developer_manual/design/auth_protocol/
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -8,14 +8,8 @@ So a stranger can neither try a million passwords nor lock a user out. A blocked
 not checked. The same wrong password from the same client is one guess, however often an application repeats it.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 HOUR_S = 3600.0
 REMEMBERED_S = 30 * 86400.0
@@ -121,7 +115,7 @@ class Guard:
         return hmac.digest(self._secret, repr(parts).encode(), "sha256")
 
 
-def remember(table: dict[K, V], key: K, value: V, count_max: int = NAMES_MAX) -> None:
+def remember[K, V](table: dict[K, V], key: K, value: V, count_max: int = NAMES_MAX) -> None:
     """Store a value as the newest entry of a table. If the table is full, its oldest entry is dropped."""
     table.pop(key, None)
     if len(table) >= count_max:

@@ -6,8 +6,6 @@
 crypt(3) is that of the system's libcrypt. All functions block: some hashes are made to take long.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import functools
@@ -157,7 +155,7 @@ def _load_libcrypt() -> Any:
             library.crypt_rn.argtypes = (ctypes.c_char_p, ctypes.c_char_p, ctypes.c_void_p, ctypes.c_int)
             library.crypt_rn.restype = ctypes.c_char_p
             library.crypt_checksalt.argtypes = (ctypes.c_char_p,)
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             continue
         return library
     raise ValueError("this system has no libxcrypt, which this kind of hash needs")

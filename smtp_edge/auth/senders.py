@@ -7,8 +7,6 @@ A user may have several lines, and one who has none may use no address.
 Everybody may use the null reverse-path, for bounces and receipts.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -7,8 +7,6 @@ restrict it to some networks.
 The file is read again when it changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
@@ -22,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from smtp_edge.auth.api import Authenticator, AuthError
 from smtp_edge.auth.password_hashes import Check, parse_hash
@@ -30,8 +28,6 @@ from smtp_edge.base.tables.shared import SharedTable, share_table
 from smtp_edge.config.tables import TableError, clean_table, split_lines
 from smtp_edge.config.values.networks import parse_address
 from smtp_edge.envelope import Client
-
-T = TypeVar("T")
 
 COST_LOG2 = 14
 """scrypt's cost for new hashes, as log2(N). With `BLOCK`, one hash takes 16 MiB and about 50 ms."""
@@ -183,7 +179,7 @@ def set_user(text: str, user: str, hashed: str | None) -> str:
     return "\n".join(lines)
 
 
-def load_auth_table(table: SharedTable[T]) -> T:
+def load_auth_table[T](table: SharedTable[T]) -> T:
     """Return the present content of a file of users or senders. Raises AuthError."""
     try:
         content, _ = table.load()

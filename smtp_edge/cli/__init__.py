@@ -3,8 +3,6 @@
 Exit codes: 0 done, 1 not done, 2 wrong usage, 3 node unreachable, 75 try again later, 78 bad configuration.
 """
 
-from __future__ import annotations
-
 import atexit
 import errno
 import gc

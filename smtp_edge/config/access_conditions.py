@@ -1,7 +1,5 @@
 """Indexes the conditions of the `[[access]]` rules, for sessions and for the search for rules that never apply."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from typing import Any
 

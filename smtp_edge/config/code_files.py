@@ -3,8 +3,6 @@
 A value names a file if it has a slash, which no name of a module or entry point has.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds the node.toml of a container that is set up by variables. Each command imports this, so it is small."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -9,8 +9,6 @@ Each difference is reported as a name in one of these forms:
     access                           something has changed in a list of sections without names
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

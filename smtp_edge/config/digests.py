@@ -4,8 +4,6 @@ Keys that have their default value are left out, so that a new key in a later re
 and the keys that describe one machine. Routes and sinks have digests of their own. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

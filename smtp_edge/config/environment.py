@@ -8,8 +8,6 @@ Values are expanded after the TOML is parsed, so a variable cannot add keys. The
 because a shell may expand them. An unset variable without a default is an error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path

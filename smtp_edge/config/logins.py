@@ -4,8 +4,6 @@ The user is written in the configuration, perhaps as a variable that names a fil
 the previous user, because providers lock accounts, nor to the previous host.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ With these, a file that all nodes share needs neither the address of any one nod
 `loopback` is turned off where it has nothing to add, so the rest of the node can take it at its word.
 """
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Fills in the keys that a [[smart_host]] section leaves out from its login, its `provider` or its API."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Iterator, Mapping

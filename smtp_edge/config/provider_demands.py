@@ -4,8 +4,6 @@ Such fields name recipients, values, a template or a time. Any other host would 
 fields to the recipient. Fields for statistics, such as a category, demand nothing. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -83,5 +81,5 @@ def _find_provider(name: bytes, value: bytes) -> str:
         text = str(make_header(decode_header(value.decode("ascii", "replace"))))
         # Senders fold long objects at any place, and no key has a blank.
         return provider if demands(json.loads("".join(text.split()) or "{}")) else ""
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, HeaderParseError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError, HeaderParseError:
         return provider

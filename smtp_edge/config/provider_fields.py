@@ -3,8 +3,6 @@
 A provider takes them for the wish of the account's owner, so they are removed from a stranger's mail on its way there.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase

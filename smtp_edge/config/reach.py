@@ -4,8 +4,6 @@ At a node that the key does not name, the section counts as if node.toml had `el
 reads only `elsewhere`. This module does no I/O, except for reading variables.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the tables of a configuration in a team's repository, which names them by their paths on the servers."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ No list of keys is kept. A value of the type Path counts by its type, and all te
 plug-ins and of programs have no types here. So a path that is found in text may be none. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A message is signed before its route is known, and an alias, a table, a reload o
 host later. So all smart hosts of the configuration count for every message.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from smtp_edge.config.presets import find_provider

@@ -11,20 +11,15 @@ All tables share the rules of this module, and differ only in what the fields of
 A line that cannot be understood is an error with its number. The manual is `docs/addresses.md`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from gossip.limited_file import FileTooLarge, read_limited
 from router.patterns import ADDRESSES, NULL_SENDER, POSTMASTER
 from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, decode_text, drop_invisible
 from smtp_edge.config.values.section import show_value
-
-T = TypeVar("T")
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 """The largest file of a table. The whole table is kept in memory."""
@@ -81,7 +76,7 @@ class Line:
             raise self.refuse(str(error)) from None
 
 
-def load_table(path: Path, parse: Callable[[str], T], doubt: Skip = skip_nothing, *, is_exact: bool = False) -> T:
+def load_table[T](path: Path, parse: Callable[[str], T], doubt: Skip = skip_nothing, *, is_exact: bool = False) -> T:
     """Read a file, and return what `parse` makes of its text. Raises OSError, or TableError with the file's name."""
     return parse_table(path, read_table(path), parse, doubt, is_exact=is_exact)
 
@@ -94,7 +89,7 @@ def read_table(path: Path) -> bytes:
         raise TableError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB") from None
 
 
-def parse_table(path: Path, raw: bytes, parse: Callable[[str], T], doubt: Skip, *, is_exact: bool) -> T:
+def parse_table[T](path: Path, raw: bytes, parse: Callable[[str], T], doubt: Skip, *, is_exact: bool) -> T:
     """Return what `parse` makes of the text in a file's bytes. Raises TableError with the file's name."""
     try:
         return parse(clean_table(decode_text(raw, COMMENT_LINE), doubt, is_exact=is_exact))

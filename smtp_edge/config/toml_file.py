@@ -1,7 +1,5 @@
 """Reads a TOML file that the operator wrote, and reports its errors with the file's name."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """Divides valid TOML text into statements, to find the line of a key or to edit it. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Formats keys and values as TOML, for the commands that write configuration files. `tomllib` only reads."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

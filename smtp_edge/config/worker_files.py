@@ -3,8 +3,6 @@
 This module imports little, so that commands that need only these names start quickly.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

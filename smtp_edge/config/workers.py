@@ -17,12 +17,9 @@ A worker whose number exceeds `count` has been removed from the configuration wh
 other nodes' mail: it accepts no clients, drains, and ends when it is empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -55,7 +52,6 @@ SHARED: Mapping[str, tuple[str, ...]] = {
 They apply to the whole machine, to one client or to one next hop. All other limits are for a session or a message, and
 apply to each worker unchanged.
 """
-Model = TypeVar("Model", bound=Section)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +178,7 @@ def _share_listener(listener: ListenerSettings, limits: LimitsSettings, count: i
     return _share_section(listener, SHARED["listener"], count)
 
 
-def _share_section(section: Model, keys: Iterable[str], count: int) -> Model:
+def _share_section[Model: Section](section: Model, keys: Iterable[str], count: int) -> Model:
     """Return a section with the values of `keys` divided by `count` and rounded up."""
     parts = {key: -(-getattr(section, key) // count) for key in keys}
     if "buffer_bytes_max" in parts:

@@ -4,8 +4,6 @@ A node finds the route of each message again, and it does not learn who had logg
 for certain users would therefore leave through the exits of another route, which may be somebody else's account.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from router.class_ids import split_class_id

@@ -7,8 +7,6 @@ The keys `hosts` and `pins` have what is in force. The key `facts` has the order
 before 0.6.0 lack it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime

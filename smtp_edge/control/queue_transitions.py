@@ -13,8 +13,6 @@ a stop only the operator's. Every order leaves a note in the history with the op
 in doubt. Recipients that are not selected are split off, and stay as they were.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

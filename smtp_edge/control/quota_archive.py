@@ -1,7 +1,5 @@
 """Keeps the counts of a node's quotas in the queue's shared database, so that they survive the loss of data folders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -18,12 +18,10 @@ A feature attaches only while it has something to do, so that a message pays not
 Second copies and PostgreSQL need no hook, because each is a kind of store. Plugins of users are sinks, not hooks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from router.decision import Hop
 from router.policy import Submission
@@ -34,10 +32,8 @@ from smtp_edge.core.send.attempt import AttemptResult, ExitClient
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
 
-T = TypeVar("T")
 
-
-class Hook(list[T]):
+class Hook[T](list[T]):
     """The features that are attached to one place, in the order in which they are asked."""
 
     def attach(self, feature: T, *, when: bool = True) -> None:

@@ -4,8 +4,6 @@ These are the admin service and the metrics, the drop folder of `sendmail`, the 
 over changed files, and the count of messages that crash the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import replace

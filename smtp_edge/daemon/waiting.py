@@ -5,8 +5,6 @@ reserve. Exiting instead would look like a configuration error, after which a se
 again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,9 +1,6 @@
 """Converts the errors that keep a node from starting into a NodeError that names the configuration key at fault."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from gossip.pki.identity import IdentityError
 from gossip.pki.revocation import RevocationError
@@ -15,8 +12,6 @@ from smtp_edge.core.receive.listeners.listen_address import ListenerError
 from smtp_edge.features.feedback.webhook import WebhookFileError
 from smtp_edge.features.notify.urls import UrlsFileError
 from smtp_edge.sinks.engine.chain import SinkError
-
-T = TypeVar("T")
 
 START_ERRORS = (
     AuthError,
@@ -38,7 +33,7 @@ class NodeError(Exception):
     """The node cannot start. `str()` names the configuration key at fault and says how to fix it."""
 
 
-def blame(key: str, build: Callable[[], T]) -> T:
+def blame[T](key: str, build: Callable[[], T]) -> T:
     """Call `build`, and turn its `START_ERRORS` into a NodeError about this configuration key."""
     try:
         return build()
@@ -46,7 +41,7 @@ def blame(key: str, build: Callable[[], T]) -> T:
         raise NodeError(f"{key}: {describe(error)}") from error
 
 
-async def blame_async(key: str, work: Awaitable[T]) -> T:
+async def blame_async[T](key: str, work: Awaitable[T]) -> T:
     """Await `work`, and turn its `START_ERRORS` into a NodeError about this configuration key."""
     try:
         return await work

@@ -6,8 +6,6 @@ event that the subscriber reads says how many were lost. Each event has a positi
 continue. Everything runs on one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence

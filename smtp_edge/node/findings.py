@@ -1,7 +1,5 @@
 """Keeps the findings of a running node: remembers since when each has existed, and logs its beginning and its end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -7,8 +7,6 @@ caller sees a state in the table that the events skip.
 Thousands of domains come and go in direct delivery. That is no event for a domain whose MX hosts work.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides when a node takes over the history of a member whose queue is in the same database, and which is gone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -4,8 +4,6 @@ Gossip has only what a node advertised last. Since then, the node may have sent 
 taken over all of it or a part.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossip.linkstate import WaitingMail

@@ -1,7 +1,5 @@
 """Defines `Parts`, through which the modules that `Node` imports reach its parts without an import circle."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

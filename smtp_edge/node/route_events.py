@@ -3,8 +3,6 @@
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gossip.linkstate import NodeId, Snapshot

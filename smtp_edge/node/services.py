@@ -1,7 +1,5 @@
 """Implements `Sink.node`, through which a sink gets a private folder, sends mail and flushes the queue."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

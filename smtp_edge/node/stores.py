@@ -1,7 +1,5 @@
 """Creates the store of a node. Commands that work on a stopped queue use it too, so it imports no router."""
 
-from __future__ import annotations
-
 import uuid
 from pathlib import Path
 

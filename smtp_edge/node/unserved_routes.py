@@ -3,8 +3,6 @@
 The router needs several messages before it blames a host. This module needs only time, and decides nothing about mail.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

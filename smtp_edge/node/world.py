@@ -4,8 +4,6 @@ A node reaches its surroundings only through its world. `World()` is this machin
 some or all of the fields, and then run the same `Node`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Finds the `dkim` sections of a configuration, makes their keys, and compares these with DNS records."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Compares the DKIM keys of a running node with their records in DNS, and shows a finding for each that is wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ The values themselves are `smtp_edge.base.runtime.watched_files.Watched`. This m
 shows those whose files cannot be used, or only in part, in `smtpmesh health`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any

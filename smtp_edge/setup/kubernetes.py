@@ -4,8 +4,6 @@ A pod's key is derived from the authority's key and the pod's name. So a pod is 
 with or without its volume, and nothing about it has to be stored. The manual is `docs/deploy.md`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

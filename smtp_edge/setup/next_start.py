@@ -4,8 +4,6 @@ The configuration is tried as by `reload --dry-run` whenever one of its two file
 has appeared, vanished or become unreadable. A damaged file that is in use is reported by `file_watcher` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 SQLite comes with the system. psycopg belongs to an extra, which pip leaves alone unless an upgrade names it.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

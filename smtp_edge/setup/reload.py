@@ -7,8 +7,6 @@ It then applies the other changes in one step of the event loop (`Node.reconfigu
 One reload runs at a time. Later ones wait, and read the files as they are then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence

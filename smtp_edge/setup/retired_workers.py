@@ -1,7 +1,5 @@
 """Finds undelivered mail and second copies at worker processes that were removed by lowering `[node] workers`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

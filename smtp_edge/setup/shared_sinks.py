@@ -4,8 +4,6 @@ Each node would keep a state of its own, such as other members of a list. So a n
 sink. The first node runs it, because its files must stay valid when another node joins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from smtp_edge.config.settings import Settings

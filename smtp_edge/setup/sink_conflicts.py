@@ -4,8 +4,6 @@ The results are warnings, because such a configuration may be meant. Rules are c
 table or server is asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations
 

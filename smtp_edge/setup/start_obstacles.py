@@ -4,8 +4,6 @@ A node that has opened its queue goes on writing to it after the permissions hav
 address of `[gossip]` or `[metrics]` only after a restart. `next_start` looks for mistakes in the files themselves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterator

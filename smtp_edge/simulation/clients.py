@@ -1,7 +1,5 @@
 """Simulated SMTP clients, which submit mail to the relays at a given rate and record which messages got 250."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

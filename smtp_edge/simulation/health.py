@@ -1,7 +1,5 @@
 """Merges the findings of simulated relays, as `smtpmesh health --everywhere` does with those of real ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from smtp_edge.admin.client.answers import Failure, NodeAnswer

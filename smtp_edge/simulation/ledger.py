@@ -1,7 +1,5 @@
 """Records when each message of a simulation was accepted, and whether it was delivered, bounced or duplicated."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter

@@ -12,8 +12,6 @@
 Queued mail, the history behind the measurements, and direct delivery to MX hosts are left out. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Needs matplotlib (the extra `plot`).
 """
 
-from __future__ import annotations
-
 import html
 import io
 from collections.abc import Iterable

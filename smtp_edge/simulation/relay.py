@@ -3,8 +3,6 @@
 The machine's disk and its wall clock survive when the process is killed and started again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random
@@ -15,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -61,7 +59,6 @@ from smtp_edge.simulation.smtp.server import ModelledServer
 from smtp_edge.simulation.topology import MeshError, RelayPlan
 from smtp_edge.simulation.world import Environment, build_world
 
-T = TypeVar("T")
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
 OPERATOR = "simulation"
 RESTART_S = 1.0
@@ -206,7 +203,7 @@ class SimulatedRelay:
         self.kill()
         self.disk.close()
 
-    async def call(self, work: Callable[[Node], Awaitable[T]]) -> T | None:
+    async def call[T](self, work: Callable[[Node], Awaitable[T]]) -> T | None:
         """Run `work` in the process and return its result. Returns None if the relay is not alive, or dies first."""
         if not self.alive:
             return None
@@ -229,7 +226,7 @@ class SimulatedRelay:
         process.spawn(run())
         return await answer
 
-    async def use_queue(self, work: Callable[[SimulatedStore], Awaitable[T]]) -> T:
+    async def use_queue[T](self, work: Callable[[SimulatedStore], Awaitable[T]]) -> T:
         """Open the queue of the stopped relay for `work`, as an offline command does. Raises StoreError."""
         process = self._create_process()
         store = SimulatedStore(self.disk, self.settings.queue, incarnation="command", clock=self.wall)
@@ -289,7 +286,7 @@ class SimulatedRelay:
         try:
             await node.store.open()
             await node.start()
-        except (NodeError, StoreError):
+        except NodeError, StoreError:
             if self.disk.works and node.store.trouble is None:
                 raise
             await asyncio.sleep(RESTART_S)
@@ -416,7 +413,8 @@ class SimulatedRelay:
     def counters(self) -> Counters:
         """The counts of messages and takeovers, added up over all processes of the relay."""
         names = (item.name for item in dataclasses.fields(Counters) if item.default == 0)
-        return Counters(**{name: sum(getattr(counters, name) for counters in self._counters) for name in names})
+        sums: dict[str, Any] = {name: sum(getattr(counters, name) for counters in self._counters) for name in names}
+        return Counters(**sums)
 
     @property
     def table(self) -> RouteTable:

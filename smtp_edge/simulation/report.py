@@ -1,7 +1,5 @@
 """Summarises a finished simulation as text or JSON: a timeline, counts of messages, and failover times."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from bisect import bisect_left

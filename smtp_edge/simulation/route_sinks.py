@@ -4,8 +4,6 @@ A sink gets only the events that concern routing, because simulated clients have
 mail to arrive as it was sent. Its answers are reported to the audit, which so learns where mail is meant to go.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

@@ -4,15 +4,13 @@ A test may also call it inside a running event loop (`async def` tests). The sim
 thread, and the caller blocks until it is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
 import sys
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import structlog
 
@@ -21,7 +19,6 @@ from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 from smtp_edge.simulation.machine.syncs import Syncs
 from smtp_edge.simulation.topology import MeshError
 
-T = TypeVar("T")
 GC_THRESHOLDS = (20_000, 20, 50)
 """The arguments of `gc.set_threshold` while a simulation runs.
 
@@ -45,7 +42,7 @@ class Runner:
         self._error: BaseException | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the simulation's event loop until `work` is done, and return its result."""
         if self.loop.is_closed() or self._main is not None:
             work.close()
@@ -77,7 +74,7 @@ class Runner:
         self.loop.close()
         self.syncs.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the loop in this thread until `work` is done. Raises the first error of any task or callback."""
         main = self.loop.create_task(work)
         self._main = main

@@ -12,12 +12,10 @@ relay = "a"                          what = "s1"
 rate_mps = 30
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, field
 from msgspec.structs import asdict, replace
@@ -36,7 +34,6 @@ HOUR_S = 3600.0
 
 Rate = Annotated[float, Meta(gt=0, le=1_000_000)]
 Share = Annotated[float, Meta(ge=0, le=1)]
-Model = TypeVar("Model", bound=Section)
 
 
 class ReplySection(Section):
@@ -305,7 +302,7 @@ def load_scenario(path: Path) -> ScenarioFile:
     return _load(path, ScenarioFile)
 
 
-def _load(path: Path, model: type[Model]) -> Model:
+def _load[Model: Section](path: Path, model: type[Model]) -> Model:
     try:
         return parse_section(model, read_toml(path))
     except SectionError as error:
@@ -327,8 +324,9 @@ def build(
     topology: MeshFile, scenario: ScenarioFile | None = None, *, seed: int | None = None, **arguments: Any
 ) -> Mesh:
     """Return a mesh that is ready to run. Raises MeshError if its names do not fit together."""
-    stored = {"copies": topology.copies, "copies_takeover": topology.copies_takeover} if topology.copies != 1 else {}
-    mesh = Mesh(seed=topology.seed if seed is None else seed, **stored | arguments)
+    if topology.copies != 1:
+        arguments = {"copies": topology.copies, "copies_takeover": topology.copies_takeover, **arguments}
+    mesh = Mesh(seed=topology.seed if seed is None else seed, **arguments)
     try:
         declare(mesh, topology)
         plan(mesh, scenario or ScenarioFile())
@@ -344,9 +342,9 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
     Raises MeshError if the file refers to a host or relay that it does not define.
     """
     for host in topology.host:  # the keys of each section are the arguments of its call
-        mesh.host(**asdict(host) | {"replies": _read_replies(host.replies)})
+        mesh.host(**_read_arguments(host))
     for mx in topology.mx:
-        mesh.mx(**asdict(mx) | {"replies": _read_replies(mx.replies)})
+        mesh.mx(**_read_arguments(mx))
     for relay in topology.relay:
         mesh.relay(**asdict(relay))
     for node in topology.node:
@@ -437,6 +435,10 @@ def _plan_plain(mesh: Mesh, event: EventSection) -> None:
             getattr(mesh, event.do)(event.what, at=event.at)
 
 
+def _read_arguments(section: HostSection | MxSection) -> dict[str, Any]:
+    return asdict(section) | {"replies": _read_replies(section.replies)}
+
+
 def _read_replies(sections: Sequence[ReplySection]) -> list[HostReply]:
     try:
         return [_read_reply(section) for section in sections]
@@ -449,4 +451,5 @@ def _read_reply(section: ReplySection) -> HostReply:
         raise ValueError('each needs either code = 550, or the whole reply as reply = "550 5.7.1 text"')
     keys = asdict(section)
     whole = keys.pop("reply")
-    return HostReply(**keys | {"code": section.code or whole})
+    keys["code"] = section.code or whole
+    return HostReply(**keys)

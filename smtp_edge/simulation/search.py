@@ -1,7 +1,5 @@
 """Runs a simulation under random faults, and reduces a failing run to the fewest faults that still make it fail."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass

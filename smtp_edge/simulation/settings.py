@@ -1,7 +1,5 @@
 """Adapts the settings of a node to the simulator, and names the parts of them that are left out."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Sequence
 

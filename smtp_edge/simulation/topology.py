@@ -1,7 +1,5 @@
 """Holds the relays, smart hosts and links that a test has declared for a simulation, and checks their names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 

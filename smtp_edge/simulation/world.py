@@ -4,8 +4,6 @@ The clocks are virtual, the random generators are seeded, and the queue is on a 
 between relays cross a simulated network. SMTP is modelled on both sides, so the node has neither listeners nor keys.
 """
 
-from __future__ import annotations
-
 import random
 import ssl
 from collections.abc import Callable

@@ -4,17 +4,13 @@
 caller need not set a timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import Any
 
 from smtp_edge.sinks.threads import SinkThreads, own_threads
-
-T = TypeVar("T")
 
 HELD_S = 0.1
 """A sink that blocks the event loop for longer than this is named in the log."""
@@ -22,7 +18,7 @@ CLEAN_UP_S = 2.0
 """How long a call may go on after its time limit has cancelled it. A client may be waiting meanwhile."""
 
 
-class steps(Awaitable[T]):
+class steps[T](Awaitable[T]):
     """Wraps the awaitable `question`, and times how long it blocks the event loop between two waits (a step).
 
     `on_held` is called with the duration in seconds of each step that took longer than `HELD_S`. During a step,

@@ -20,8 +20,6 @@
 ask one sink directly; `running` starts it first, with a `FakeNode` as its node.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 import time

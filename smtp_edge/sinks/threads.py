@@ -4,17 +4,11 @@ Each binding has its own, because a call that hangs keeps its thread even after 
 neither the threads of another sink nor those of the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import ParamSpec, TypeVar
 
 from smtp_edge.base.runtime.breadcrumbs import MarkingExecutor
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 THREADS_MAX = 16
 """Most threads of one binding. Further calls wait for one, within their time limit."""
@@ -45,7 +39,7 @@ _UNBOUND = SinkThreads()
 """The threads for code that runs outside the calls of a binding, as when a test calls a sink directly."""
 
 
-async def offload(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def offload[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a blocking function in one of the calling sink's own threads, and return its result.
 
     If the caller is cancelled or times out, the function still runs to its end.

@@ -1,7 +1,5 @@
 """Asks the nodes of a cluster on loopback for their state, through their admin sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Mapping

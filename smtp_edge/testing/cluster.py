@@ -4,8 +4,6 @@ A subclass adds the nodes and stand-ins, and writes each node's `node.toml`. The
 fixture `smtp_cluster`.
 """
 
-from __future__ import annotations
-
 import pickle
 import signal
 import sys

@@ -5,8 +5,6 @@ every secret is a file in a folder of the test's own. Variables are expanded onl
 for secrets and addresses need not be set.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -127,7 +125,7 @@ class _Reader:
         kept["smart_host"] = [
             own if host.sink in stores else self._stand_in(own, old, host) for own, old, host in hosts
         ]
-        kept["listener"] = list(map(self._open_listener, kept["listener"], written["listener"]))
+        kept["listener"] = list(map(self._open_listener, kept["listener"], written["listener"], strict=True))
         rules = enumerate(kept["access"], 1)
         kept["access"] = [rule for number, rule in rules if self._is_local("access", rule, f"[[access]] {number}")]
         if any("auth" in listener for listener in kept["listener"]):

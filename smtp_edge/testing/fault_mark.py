@@ -1,7 +1,5 @@
 """Records whether mail has met a provider's fault, in files that the nodes, the stand-in and the test all see."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass

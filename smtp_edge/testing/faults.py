@@ -8,8 +8,6 @@ HostReply(554, "dot", status="5.7.1", text="spam")        a content filter
 HostReply("554 Sending paused for this account", "data")  a reply exactly as a provider gives it
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ code, but it starts in a tenth of that time. The process that is forked is multi
 gRPC or starts a thread, which would make forking unsafe. This module works on Linux only.
 """
 
-from __future__ import annotations
-
 import atexit
 import fcntl
 import multiprocessing

@@ -1,7 +1,5 @@
 """Finds out whether the tables and files of a section are plain text on this machine, so that a test can use them."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -47,5 +45,5 @@ def _read_items(path: str) -> str | None:
     """Return the text of a file without its comments, or None if the path names no readable text."""
     try:
         return COMMENT.sub("", read_text(Path(path), COMMENT_LINE)) if os.path.isfile(path) else None
-    except (OSError, TextFileError):
+    except OSError, TextFileError:
         return None

@@ -1,7 +1,5 @@
 """Reads a file of JSON lines while it grows, such as a node's log or a stand-in's ledger."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ The ports are below the range from which the kernel hands out ports to outgoing 
 finds its own port free again.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """Builds the line that a stand-in writes to its ledger for each message."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ A message takes a worker at DATA and holds it for a turn of `workers / rate` sec
 module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 

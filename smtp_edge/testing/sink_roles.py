@@ -1,7 +1,5 @@
 """Tells whether a sink may decide which provider gets a message, so that a test without it proves less."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import os

@@ -10,8 +10,6 @@ Canaries are not recorded, but delivered to a port of `--mx`. The faults are rea
 again at each SIGUSR1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -5,8 +5,6 @@ field. The message follows. The file's name has the time at which it was written
 runs before the message gets one.
 """
 
-from __future__ import annotations
-
 import bisect
 import re
 from collections.abc import Collection, Iterator

@@ -4,8 +4,6 @@ The journal is a file beside the list. Each line is a JSON array of a state, an 
 the last state of a recipient counts. `unknown` is written before a transaction begins, and the outcome after its end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import fcntl

@@ -10,8 +10,6 @@ envelope has it. The targets of an alias are not there, so `--check` has a code 
 address and the file's name. The codes reveal mistakes; they are no protection against forgery.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Builds a test message and submits it with aiosmtplib, for `send`, `sendmail` and the sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -40,8 +40,6 @@ Settings are those of [[listener]] (`limits.hops_max` is one of its limits), and
 Each folder may have a `listener.toml` with settings for all its files; those of a file go over them.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import tomllib

@@ -5,8 +5,6 @@ to split the client's bytes into segments. Nodes run on uvloop where it is insta
 differ in how they treat closed sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

@@ -1,7 +1,5 @@
 """Every dialogue of this folder on every listener, with its segments whole and split into bytes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A sink for dialogues: commands that answer in every way a sink can."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -4,8 +4,6 @@
 Everything is sent to servers that this process has started on loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import email
 import json

@@ -3,8 +3,6 @@
 It shares no code with the relay. Like Graph and Gmail, it finds their recipients by parsing the header.
 """
 
-from __future__ import annotations
-
 import base64
 import email
 import email.utils

@@ -1,7 +1,5 @@
 """A private ClamAV daemon that knows one harmless signature, and a stand-in that answers with garbage."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Collections of real and malformed messages from other projects, and a client that sends them to a relay unchanged."""
 
-from __future__ import annotations
-
 import re
 import socket
 import sysconfig

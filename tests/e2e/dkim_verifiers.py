@@ -1,7 +1,5 @@
 """Runs OpenDKIM as a verifier of DKIM signatures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A private Dovecot that serves Maildir folders over IMAP."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

@@ -7,8 +7,6 @@ Shares no code with the sink. The path says what it answers: `/ok` 204, `/409` t
 end.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -1,7 +1,5 @@
 """Starts and kills the HTTP endpoint of tests/e2e/endpoint.py."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 A further node has the same routes, but only a dead host for them, so that its mail needs the hosts of `relay A`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import smtplib
 import socket

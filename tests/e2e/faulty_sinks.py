@@ -1,7 +1,5 @@
 """Sinks with deliberate bugs, which the relays of tests load by name."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -6,8 +6,6 @@ there, and the machine sees nothing of it. Each takes mail on a port of loopback
 for `out.test` and below to one port, everything else to another.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -3,8 +3,6 @@
 It writes each question down (a line of JSON) and answers by the subject; MODE `mad` answers octets that are nothing.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

@@ -1,7 +1,5 @@
 """Three nodes that `init` and `join` have made, before a smart host that defers or refuses some domains."""
 
-from __future__ import annotations
-
 import smtplib
 from pathlib import Path
 from typing import Any

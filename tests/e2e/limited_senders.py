@@ -1,7 +1,5 @@
 """Three relays at which users log in, before a provider that counts recipients: the setting for sender limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import smtplib

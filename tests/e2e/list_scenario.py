@@ -9,8 +9,6 @@ written down in words that mean the same for every sender.
     leave   one confirms; the next post goes to the other alone
 """
 
-from __future__ import annotations
-
 import email
 import email.message
 import email.policy

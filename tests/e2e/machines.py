@@ -1,7 +1,5 @@
 """Folders and loopback addresses that stand for the machines on which `init`, `invite` and `join` run."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 It is installed below .venv/peers by the test command (`deploy/run.py`); nothing of the machine's own is touched.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os
@@ -105,7 +103,7 @@ class Mailman:
             self.ask("GET", "/system/versions")
             with smtplib.LMTP("127.0.0.1", self.lmtp, timeout=5):
                 return True
-        except (OSError, smtplib.SMTPException):
+        except OSError, smtplib.SMTPException:
             return False
 
     def ask(self, method: str, path: str, **fields: str) -> Any:

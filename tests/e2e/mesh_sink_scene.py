@@ -1,7 +1,5 @@
 """A cluster that runs the sinks of `mesh_sinks.py`, and the moments at which tests kill its relay A."""
 
-from __future__ import annotations
-
 import os
 import signal
 import smtplib

@@ -1,7 +1,5 @@
 """Sinks that note each question in a file, and answer when a gate (a file) is gone: for nodes that tests kill."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs a real milter, such as OpenDKIM, for the length of a test."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

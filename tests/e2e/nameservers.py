@@ -7,8 +7,6 @@
 Neither touches what the machine itself uses; both run as the user who runs the tests, on free ports.
 """
 
-from __future__ import annotations
-
 import subprocess
 import time
 from pathlib import Path
@@ -163,7 +161,7 @@ class Nameservers:
         query = dns.message.make_query(name, kind, want_dnssec=True)
         try:
             return dns.query.udp(query, "127.0.0.1", timeout=0.5, port=port)
-        except (dns.exception.DNSException, OSError):
+        except dns.exception.DNSException, OSError:
             time.sleep(0.02)
             return None
 

@@ -1,7 +1,5 @@
 """Callers who do not belong to a cluster: without a certificate, or with one of another authority."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -6,8 +6,6 @@ Requests and answers are plain dictionaries with the fields' names of the .proto
 nothing of smtpmesh, so that what it sees is what any other tool in any other language sees.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

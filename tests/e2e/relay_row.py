@@ -1,7 +1,5 @@
 """Relays of a cluster in a row: each in a network namespace of its own, and only the last one has exits."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

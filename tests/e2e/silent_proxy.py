@@ -1,7 +1,5 @@
 """A TCP proxy on loopback whose open connections can fall silent, as in a network cut that neither end notices."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """A small file system that a test can fill to its last byte."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real relays with an exit by HTTP API: failover, faults under load, the header rule, quotas, and earlier releases."""
 
-from __future__ import annotations
-
 import json
 import re
 import smtplib

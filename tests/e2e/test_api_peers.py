@@ -1,7 +1,5 @@
 """Exits by HTTP API against software that we did not write: moto, botocore, and the clients of Google and Mailgun."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 smtplib -> relay A -> PostgreSQL, where a trigger writes down each effect on the table
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import smtplib

@@ -1,7 +1,5 @@
 """`smtpmesh apply` changes running nodes under load: one through a real sshd, and one on the same machine."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import shlex

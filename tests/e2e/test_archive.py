@@ -3,8 +3,6 @@
 smtplib -> relay A (sink archive) -> keeper
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """authres against a real DNS (Knot behind Unbound) and signatures of dkimpy: what each kind of mail is called, and what
 a DNS that is away means."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 smtplib -> relay A (sink authres) -> keeper;  authres asks Unbound, or what stands in its place
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

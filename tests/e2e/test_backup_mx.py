@@ -3,8 +3,6 @@
 Half of the domains list the relays by their host names, and the others by aliases that only the addresses reveal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import smtplib

@@ -1,7 +1,5 @@
 """What an operator does every week: restarts, reloads, mistakes in files. Real processes; every message is counted."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

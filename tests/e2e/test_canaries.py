@@ -3,8 +3,6 @@
 relay ──> provider a or b, which assembles each canary anew ──> a listener, or a Maildir <── Dovecot <── relay
 """
 
-from __future__ import annotations
-
 import contextlib
 import email
 import email.policy

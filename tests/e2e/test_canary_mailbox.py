@@ -1,7 +1,5 @@
 """The reader of the canaries' mailbox deletes nothing but canaries at a real Dovecot, and follows its folders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

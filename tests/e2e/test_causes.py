@@ -1,7 +1,5 @@
 """Every place that shows late mail names the host and its fault, also if the host is at another node."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import tempfile

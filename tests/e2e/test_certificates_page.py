@@ -1,7 +1,5 @@
 """Every command for the CA in docs/certificates.md, in the order of the page, on a running cluster of three nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Restrictions and SRS with the programs that Postfix users have, and forwarding in a running node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import grp

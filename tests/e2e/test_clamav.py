@@ -3,8 +3,6 @@
 smtplib -> relay A (sink clamav) ──> relay B ──> smart host S;  clamd knows one signature of its own, and no others
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

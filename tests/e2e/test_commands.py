@@ -1,8 +1,6 @@
 """Commands that sinks answer, said by real software: Postfix forwards with XFORWARD, swaks speaks XCLIENT, ETRN flushes
 exactly the domain that was asked for."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import smtplib

@@ -1,7 +1,5 @@
 """A warning or a stray traceback of a relay fails the test that has started it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A node without a configuration file relays as its environment says, as in a container."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import smtplib

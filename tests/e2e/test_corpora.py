@@ -9,8 +9,6 @@ Each is sent by DATA and by BDAT with its lines ended by CRLF, and once as it li
 refuses. `deploy/run.py test` unpacks the packages that bring them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

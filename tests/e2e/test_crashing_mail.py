@@ -1,7 +1,5 @@
 """A message that ends the node at each start is held; mail that was only in flight at the time is delivered."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from smtp_edge.tools.demo.cluster import Cluster

@@ -3,8 +3,6 @@
 The keeper of its copies delivers its mail meanwhile. Long form only (`SMTPMESH_E2E_FULL=1`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import smtplib

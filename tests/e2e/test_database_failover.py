@@ -1,7 +1,5 @@
 """The short form of `bench database_failover`. It runs in a process of its own, which enters a network namespace."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 A case is the lines that are added to a working file, where a later setting replaces an earlier one, and its keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 smtplib -> relay A ──MX──> Postfix (exchanger of all domains) -> a server that writes down what arrives
 """
 
-from __future__ import annotations
-
 import contextlib
 import smtplib
 import ssl

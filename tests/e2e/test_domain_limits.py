@@ -1,7 +1,5 @@
 """Two relays that deliver directly keep to the limits of a domain together."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

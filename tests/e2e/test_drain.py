@@ -1,7 +1,5 @@
 """A relay is drained under load: mail leaves with age, attempts and times, none is lost or doubled; then it is back."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """From nothing to a cluster by the commands that an operator types: each machine is a loopback address."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Real relays tell an HTTP endpoint what becomes of each recipient, also through a crash and while it is down."""
 
-from __future__ import annotations
-
 import contextlib
 import smtplib
 from pathlib import Path

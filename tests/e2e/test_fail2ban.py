@@ -1,7 +1,5 @@
 """The shipped fail2ban filter, run by the real fail2ban-regex on the log of sessions with hostile clients."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Feedback with the configuration of the manual: node A delivers, and node B gets the reports and is killed."""
 
-from __future__ import annotations
-
 import email
 import json
 import re

@@ -1,7 +1,5 @@
 """`find` and `report` on real relays: mail that crosses two of them, and a dead node."""
 
-from __future__ import annotations
-
 import json
 import smtplib
 from pathlib import Path

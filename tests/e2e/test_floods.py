@@ -3,8 +3,6 @@
 The short form of `python3 deploy/run.py bench edge_floods`, whose attacks these are, with fewer clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

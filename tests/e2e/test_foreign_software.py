@@ -7,8 +7,6 @@
 `SMTPMESH_E2E_FULL=1`: larger mail, more recipients, every letter by every client in every way.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """A relay's disk is full to the last byte: it says so everywhere, peers and clients go elsewhere, and it comes back."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -1,7 +1,5 @@
 """The commands of docs/getting-started.md, as printed, on three machines that are sets of namespaces."""
 
-from __future__ import annotations
-
 import re
 import smtplib
 import socket

@@ -3,8 +3,6 @@
 The long form (`SMTPMESH_E2E_FULL=1`) parts for 30 s instead of 12 s.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A help desk changes mail in a browser, behind nginx with TLS and logins as docs/console.md has it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -3,8 +3,6 @@
 curl -> relay A (two workers) -> keeper, and delivery events to an endpoint
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -95,7 +93,7 @@ def test_each_key_queues_one_message_although_the_relay_is_killed(folder: Path) 
     def post_until_killed(number: int) -> None:
         try:
             answers[number] = post(number)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return
         if number == 30:  # seven other requests are at some step of their way
             mesh.kill("relay A")

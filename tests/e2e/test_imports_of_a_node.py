@@ -1,7 +1,5 @@
 """What a running node has imported: nothing that it does not need, and everything that mail needs."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Mailing lists in a real node: the story of tests/e2e/list_scenario.py, and 10,000 members through kill -9."""
 
-from __future__ import annotations
-
 import re
 import smtplib
 import sqlite3

@@ -3,8 +3,6 @@
 smtplib -> relay A ──LMTP──> Dovecot -> Maildir;  reports go to a server that writes down what arrives
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

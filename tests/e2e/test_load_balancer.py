@@ -1,7 +1,5 @@
 """Behind HAProxy with the manual's checks, clients lose no node that is as good as the others."""
 
-from __future__ import annotations
-
 import csv
 import re
 import smtplib

@@ -1,7 +1,5 @@
 """Relays that keep copies of each other's mail: one loses its disk, one comes back with it."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The lower bounds in pyproject.toml are true: with those versions, every module imports and two nodes relay."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import re
@@ -58,8 +56,6 @@ def run(*words: str | Path) -> subprocess.CompletedProcess[str]:
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the interpreter of an environment with the lowest versions. Indirect dependencies come from this one."""
-    if sys.version_info[:2] != (3, 11):
-        pytest.skip("needs Python 3.11: the lowest versions have no wheels for some later ones")
     environment = tmp_path_factory.mktemp("lowest")
     assert run(sys.executable, "-m", "venv", "--without-pip", environment).returncode == 0
     interpreter = environment / "bin" / "python"

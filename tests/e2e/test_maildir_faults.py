@@ -3,8 +3,6 @@
 smtplib -> relay A: rcpt asks `maildir`, deliver writes ──> Maildir++
 """
 
-from __future__ import annotations
-
 import contextlib
 import smtplib
 import threading

@@ -1,7 +1,5 @@
 """Relays that are stopped, and a relay that is started a second time from a copy of its disk, as operators see them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import smtplib

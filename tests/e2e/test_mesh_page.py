@@ -1,7 +1,5 @@
 """The commands, the settings and the firewall rules of docs/mesh.md, as printed, on five machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 smtplib -> relay A (sink milter) -> smart host K, which keeps what comes;  each filter has a folder of its own
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 smtplib -> relay A ──POST──> hook;  ──SMTP──> keeper
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

@@ -3,8 +3,6 @@
 raw client -> relay A (a listener with its usual limits, and one with wide ones) -> a server that keeps what it gets
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

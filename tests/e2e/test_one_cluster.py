@@ -1,7 +1,5 @@
 """Commands on one node cover the whole cluster: real processes, of which some are closed, old, frozen or revoked."""
 
-from __future__ import annotations
-
 import json
 import signal
 from collections.abc import Iterator

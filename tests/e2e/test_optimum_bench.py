@@ -1,7 +1,5 @@
 """`bench optimum` computes the optimum that simple clusters are known to have, and plays all its phases."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

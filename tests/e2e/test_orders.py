@@ -1,7 +1,5 @@
 """Standing orders in real relays: with an absent node, and in PostgreSQL."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """The page docs/sinks.md, followed word for word: its code is a package, is installed, is found by
 its entry point, passes its test with the kit, and fires in a node."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import smtplib

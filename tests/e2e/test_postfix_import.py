@@ -3,8 +3,6 @@
 These are the sites that test most for their time. The bench `postfix_import` runs all of them.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

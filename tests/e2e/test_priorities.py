@@ -1,7 +1,5 @@
 """A header gives a message its route and priority at a real node, and the operator can see both."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from smtp_edge.tools.demo.cluster import Cluster

@@ -1,7 +1,5 @@
 """A node whose queue is in PostgreSQL: real processes; the machine is lost, and the database fails."""
 
-from __future__ import annotations
-
 import shutil
 import smtplib
 import socket

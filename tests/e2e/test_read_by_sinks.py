@@ -4,8 +4,6 @@ It passes a relay octet by octet though sinks have read all of it and edited non
 parts that it had, and all others as they were.
 """
 
-from __future__ import annotations
-
 import email
 import html
 import re

@@ -1,7 +1,5 @@
 """`bench relay` and its kin do what their tables say: real mail, ratios of one round, accounts that tell faults."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

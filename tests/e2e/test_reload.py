@@ -1,7 +1,5 @@
 """A relay reads its configuration again under traffic: no session ends, no mail is lost; what is wrong stays out."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The demo's replicated table, shorter: kills, a cut and repeats, and two tables that are equal in the end."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

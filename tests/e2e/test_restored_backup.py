@@ -1,7 +1,5 @@
 """A backup of a data folder is restored: what the node had delivered since is known to its neighbours."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

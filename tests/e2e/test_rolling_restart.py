@@ -1,7 +1,5 @@
 """The upgrade script of docs/upgrade.md, as printed: nothing is lost, and nothing arrives twice."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

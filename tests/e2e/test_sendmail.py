@@ -3,8 +3,6 @@
 caller -> sendmail -> drop folder -> relay A (two workers) -> keeper
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -6,8 +6,6 @@ authres -> milter (opendkim, which verifies) -> archive -> lists -> aliases -> d
 dkimpy and opendkim judge what arrives.
 """
 
-from __future__ import annotations
-
 import smtplib
 import socket
 import time

@@ -6,8 +6,6 @@ client -> A ──mesh── B ──mesh── C -> keeper        each in a net
 `tests/e2e/mesh_sinks.py` has the sinks that count; the `lists` sink that comes along is bound everywhere as well.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import smtplib

@@ -6,8 +6,6 @@ client -> A ──mesh──> B or C -> keeper        the same sinks are bound o
 The way over two relays, A -> B -> C, is `test_sinks_along_a_row.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A relay proves who it is to a smart host: by a client certificate to Postfix, and by a password that is corrected."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from base64 import b64encode

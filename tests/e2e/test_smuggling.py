@@ -8,8 +8,6 @@ Each message holds a second one behind something that some server takes for the 
 form (SMTPMESH_E2E_FULL=1) has more line ends, and cuts each message into two segments at every byte of the odd place.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import socket

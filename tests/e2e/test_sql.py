@@ -1,8 +1,6 @@
 """Mail in a real PostgreSQL: the contract of stores, its faults, and a node whose database dies, stops and talks
 nonsense while mail comes in."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import smtplib

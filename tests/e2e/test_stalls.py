@@ -1,7 +1,5 @@
 """Neither strangers at any port nor a log that nobody reads can stop a real node, and a node that stalls says so."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import smtplib

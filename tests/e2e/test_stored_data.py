@@ -1,7 +1,5 @@
 """What a node of any release has stored opens in this one. The two never run at the same time."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

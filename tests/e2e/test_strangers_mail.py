@@ -3,8 +3,6 @@
 smtplib -> relay A (aliases, a list, an archive, dkim) -> a provider, and a mail store
 """
 
-from __future__ import annotations
-
 import email.utils
 import smtplib
 import time

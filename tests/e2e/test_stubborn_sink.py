@@ -1,7 +1,5 @@
 """A node with a sink whose task ignores every cancellation."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

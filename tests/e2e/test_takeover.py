@@ -1,7 +1,5 @@
 """Relays with their queues in one PostgreSQL database: one is killed or frozen, and the others deliver its mail."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A running relay rewrites, expands and routes mail by Postfix's tables."""
 
-from __future__ import annotations
-
 import json
 import smtplib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The console in a real browser, before three nodes that `init` and `join` have made. Only charts need the mouse."""
 
-from __future__ import annotations
-
 import re
 import smtplib
 import tempfile

@@ -3,8 +3,6 @@
 smtplib -> relay A ──POST──> endpoint;  ──SMTP──> keeper, which must not notice any of it
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """A node of several processes: all of them work, each may die, none is left behind, and no mail is lost."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

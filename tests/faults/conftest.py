@@ -1,7 +1,5 @@
 """One fork_server for all tests of the folder."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -7,8 +7,6 @@ another line, so that a tracer can be attached before. From then on the connecti
 client gets `exit CODE`, negative for a signal. A fork takes milliseconds, a start half a second.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

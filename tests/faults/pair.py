@@ -4,8 +4,6 @@ Peers recognise a repeated transfer by its token. So the death of the sender nev
 answered, and the death of the receiver only if the smart host had it and the receiver had not recorded that.
 """
 
-from __future__ import annotations
-
 import enum
 import shutil
 import signal

@@ -4,8 +4,6 @@ Every kill is looked up in the table: what is on disk, what the client was told,
 the table does not know is a fault, and so is, over all kills, a row of the table that never occurs.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

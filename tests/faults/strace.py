@@ -4,8 +4,6 @@ strace counts the calls of each thread apart: `when=3` is the third call of whic
 point is a system call with a number, and a dry run tells which points there are.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

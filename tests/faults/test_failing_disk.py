@@ -2,8 +2,6 @@
 well again the relay is, too, by itself. A few of every kind here; each one with each error with `SMTPMESH_E2E_FULL=1`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

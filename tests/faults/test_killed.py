@@ -2,8 +2,6 @@
 
 A few of every kind here; all of them with `SMTPMESH_E2E_FULL=1`, or `deploy/run.py bench crash`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

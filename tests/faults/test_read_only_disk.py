@@ -3,8 +3,6 @@
 A disk image is mounted by a loop device, and the kernel is told to find an error in it (`trigger_fs_error`). For root.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess
@@ -66,7 +64,7 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
     disk = Disk(tmp_path / "image", tmp_path / "disk")
     try:
         disk.make()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("needs the right to mount a disk image")
     try:
         yield disk

@@ -3,8 +3,6 @@
 A few of every kind here; each one with `SMTPMESH_E2E_FULL=1`.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

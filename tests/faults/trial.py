@@ -5,8 +5,6 @@ nothing lost            what was not answered is sent again by its client, and a
 a clean start           the next start needs no operator, finds no damage and leaves nothing behind
 duplicates              only if an answer was lost: the client's, or the smart host's before it was recorded"""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

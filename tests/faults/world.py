@@ -6,8 +6,6 @@ spooled    accepts it; too large for a database row
 refused    answers 550, so that the sender gets a report
 later      answers 451 once, then accepts it"""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -79,7 +77,7 @@ class SmartHost:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await self._talk(reader, writer)
-        except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass
         finally:
             writer.close()

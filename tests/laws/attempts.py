@@ -1,7 +1,5 @@
 """Records the SMTP attempts of a run, as a capture of its network would show them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

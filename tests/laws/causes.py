@@ -4,8 +4,6 @@ Unlike an exception (`excuses.py`), such a cause is a weakness of the router, an
 covers only mail that has arrived, only the seconds in which that mail has met the cause, and only the listed wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

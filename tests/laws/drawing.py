@@ -1,7 +1,5 @@
 """Draws pairs of set-ups that differ in one thing. A cluster has one node as often as several, and so for providers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

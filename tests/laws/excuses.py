@@ -1,7 +1,5 @@
 """The exceptions to the laws. Each uses only what clients, providers and a dead node's disk show."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

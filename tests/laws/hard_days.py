@@ -4,8 +4,6 @@ The provider knows which mail is good. It also gets some bad mail, which must bo
 the simulators of earlier releases can play the same days.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import random

@@ -18,8 +18,6 @@ The laws know nothing of the router. `excuses.py` has their exceptions, and `cau
 break.
 """
 
-from __future__ import annotations
-
 import math
 import traceback
 from collections import Counter

@@ -9,8 +9,6 @@
 The provider is modelled here, so that the simulators of earlier releases can play the same days.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

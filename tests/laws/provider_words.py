@@ -3,8 +3,6 @@
 Most come from the product's table of replies, so a new entry there is drawn without a change here.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass

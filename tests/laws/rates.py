@@ -3,8 +3,6 @@
 A *turn* is a message that a provider has counted against its rate, whether it has then accepted or refused it.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Describes a small cluster as users have it: its providers, its mail and its faults. `str()` of each is for people."""
 
-from __future__ import annotations
-
 import enum
 import random
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Each takes the rate and the cost of the largest transaction. `admit` counts a transaction, or returns False.
 """
 
-from __future__ import annotations
-
 import math
 
 from router.limits.limit import Limit

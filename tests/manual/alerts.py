@@ -1,7 +1,5 @@
 """Reads the alerts from the shipped Prometheus rules."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

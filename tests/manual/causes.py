@@ -1,7 +1,5 @@
 """Writes the on-call page from the table of causes."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Lists the keys of each section of the configuration, with which the Helm chart checks its values."""
 
-from __future__ import annotations
-
 import json
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """The page of commands, from their docstrings and the help texts of their options."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The example file, `deploy/node.example.toml`, which has every key and can be loaded as it is."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

@@ -1,7 +1,5 @@
 """Reads the docstrings that follow the fields of a class. Python discards them, so they are taken from the source."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The page of configuration keys. Types, bounds, defaults and descriptions are those of the fields of `Settings`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.manual.markdown import build_entry, build_page, convert_plain, list_code, show_default, wrap

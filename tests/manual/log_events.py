@@ -8,8 +8,6 @@ An event that is logged in several places is described in one of them. A call th
 taken to log all the events that are described directly above it.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Entries are items of lists, because a table with long cells cannot be wrapped.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """The page of metrics, from their help texts, and of alerts, from the rules and their comments."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from prometheus_client.metrics_core import Metric

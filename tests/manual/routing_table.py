@@ -1,7 +1,5 @@
 """Writes the reference of the routing table's columns, verdicts and states."""
 
-from __future__ import annotations
-
 from router.decision import CandidateVerdict, HopState
 from smtp_edge.admin.hop_table import COLUMNS, VERDICTS
 from tests.manual.fields import read_field_docstrings

@@ -3,8 +3,6 @@
 The page of keys and the example file are made from this. `smtp_edge.config.settings` says how a key is described.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ The descriptions are Markdown, and end the docstring of the class:
             on indented lines.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Draws configurations for `node_model`, finds the questions that tell two of them apart, and writes node.toml."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import product
 from pathlib import Path

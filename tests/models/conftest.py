@@ -1,7 +1,5 @@
 """Fixtures for the tests that compare with models."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

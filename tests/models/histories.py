@@ -4,17 +4,14 @@ CI can afford only a few examples, and the first examples of a `RuleBasedStateMa
 its rules. These histories are long and mixed from the start. Hypothesis shrinks one by leaving out steps.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-T = TypeVar("T")
 FACTOR_VARIABLE = "SMTPMESH_MODEL_FACTOR"
 FACTOR = int(os.environ.get(FACTOR_VARIABLE, "1"))
 """How many times as many histories as in CI are tried."""
@@ -28,13 +25,13 @@ class Dice(Random):
     def __repr__(self) -> str:
         return "Dice"
 
-    def pick(self, *items: T) -> T:
+    def pick[T](self, *items: T) -> T:
         return self.choice(items)
 
     def chance(self, probability: float = 0.5) -> bool:
         return self.random() < probability
 
-    def some(self, items: Iterable[T], probability: float = 0.5) -> list[T]:
+    def some[T](self, items: Iterable[T], probability: float = 0.5) -> list[T]:
         """Return each item with a probability, in random order."""
         chosen = [item for item in items if self.chance(probability)]
         self.shuffle(chosen)

@@ -1,7 +1,5 @@
 """What the limits of accounts, senders and clients allow, computed from the list of all that has happened."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Who may do what at a node, and where its mail goes. The answers depend on the present configuration alone."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The three kinds of queue, each with its way of passing the mail of a dead node to another."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import uuid

@@ -1,7 +1,5 @@
 """What a queue promises, as a dictionary of the deliveries that have not ended. Times are minutes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

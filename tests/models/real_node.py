@@ -1,7 +1,5 @@
 """A real node in this process, with files and sockets on loopback, that answers the questions of `node_model`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

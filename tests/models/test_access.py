@@ -1,7 +1,5 @@
 """At each entrance of a real node, exactly those get in whom the model admits."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from itertools import product

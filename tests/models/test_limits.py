@@ -1,7 +1,5 @@
 """While nodes stop, die and return, no limit is exceeded, and the mail that a limit allows does leave."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

@@ -1,7 +1,5 @@
 """After any history of steps, each kind of queue has the deliveries, holds and content of the model."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import tempfile

@@ -1,7 +1,5 @@
 """After any reloads and changed files, a node answers as the model does, and as a node that has just started."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

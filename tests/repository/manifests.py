@@ -1,7 +1,5 @@
 """Renders the Helm chart. `python -m tests.repository.manifests` writes the files that are derived from others."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

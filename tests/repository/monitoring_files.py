@@ -1,7 +1,5 @@
 """Where the alerts and the dashboard are, and the program that checks them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pages of the manual, their groups, and the blocks of code in them."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 import tomllib

@@ -3,8 +3,6 @@
 python -m tests.repository.plain_statements
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections import Counter

@@ -7,8 +7,6 @@ The search is textual, so it also finds a module that is named in a string: in t
 `python -m`, or in a call of `import_module`. A test module may still pass its own `__name__` to the code that it tests.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -4,13 +4,12 @@ The file `surface.txt` records what must stay: the names that the pages for user
 `python3 -m tests.repository.surface` prints its new content.
 """
 
-from __future__ import annotations
-
 import enum
 import importlib
 import inspect
 import re
 import tomllib
+from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args
@@ -186,8 +185,8 @@ def list_parameters(path: str, value: Any) -> Iterator[str]:
     if isinstance(value, enum.EnumType):  # these parameters are Python's, and differ between its versions
         return
     try:
-        names = inspect.signature(value).parameters
-    except (TypeError, ValueError):
+        names = inspect.signature(value, annotation_format=Format.FORWARDREF).parameters
+    except TypeError, ValueError:
         return
     yield from (f"python {path}({name})" for name in names if name not in {"self", "args", "kwargs"})
 

@@ -1,7 +1,5 @@
 """The Helm chart renders configurations that load, and the plain manifests are current. `bench chart` runs it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Only the package smtpmesh-mta takes the place of the machine's mail server. Nothing is installed here."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

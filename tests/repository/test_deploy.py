@@ -1,7 +1,5 @@
 """The shipped systemd files agree with the code and with the manual."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

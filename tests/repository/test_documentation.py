@@ -1,7 +1,5 @@
 """The pages: each is in a group, links lead somewhere, and the commands, files and modules that they name exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """When deploy/run.py keeps .venv, and when it replaces it. The environments are real, but get no packages."""
 
-from __future__ import annotations
-
 import os
 import sys
 import venv
@@ -78,7 +76,7 @@ def test_another_build_of_this_version_is_kept_until_packages_are_missing(folder
     assert not (folder / "old").exists()
 
 
-@pytest.mark.parametrize("inside", [".", "newest"])
+@pytest.mark.parametrize("inside", [".", "peers"])
 def test_no_python_deletes_itself(folder: Path, monkeypatch: pytest.MonkeyPatch, inside: str) -> None:
     replace_python(folder, "exit 127")
     monkeypatch.setattr(sys, "prefix", str(folder / inside))

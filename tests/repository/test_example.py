@@ -1,7 +1,5 @@
 """deploy/node.example.toml is up to date and loads, and each value that it shows is valid."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -4,8 +4,6 @@ A block with the language `text` shows output or a picture. Tests near the code 
 and tests/e2e/test_company.py gives Dovecot its block.
 """
 
-from __future__ import annotations
-
 import ast
 import configparser
 import importlib

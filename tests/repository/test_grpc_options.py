@@ -1,7 +1,5 @@
 """gRPC ignores an option that it does not know, so each name in the source is looked up in gRPC's library."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from pathlib import Path

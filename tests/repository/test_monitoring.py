@@ -1,7 +1,5 @@
 """The alerts and the dashboard in `deploy/monitoring` ask for metrics that relays have, and each alert fires."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

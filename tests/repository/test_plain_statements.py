@@ -1,7 +1,5 @@
 """The check of `lint` for statements that hold more than one thought."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.repository.plain_statements import CROWDED, JOINT, check

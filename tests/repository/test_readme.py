@@ -1,7 +1,5 @@
 """Every example of the README, run in order as a reader would."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The generated pages are up to date, and have an entry for everything that operators can use."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The files of a release, and the lock files in them. `bench shipped` installs and runs them."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

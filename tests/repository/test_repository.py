@@ -1,7 +1,5 @@
 """The repository as a whole: generated code is fresh, contracts hold, nothing names where it was built."""
 
-from __future__ import annotations
-
 import filecmp
 import re
 import subprocess

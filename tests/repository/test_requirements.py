@@ -1,7 +1,5 @@
 """The page of requirements is that of the tests, and no requirement is without test or reason."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

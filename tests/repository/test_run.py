@@ -1,7 +1,5 @@
 """What the commands of deploy/run.py would start. No test here starts those programs."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess
@@ -59,8 +57,7 @@ def test_without_a_bare_system_the_commands_run_in_place_before_peers_are_instal
     assert "the README's commands ran on this machine" in capsys.readouterr().out.splitlines()[-3]
 
 
-def test_a_release_runs_the_tests_that_measure_without_workers(commands, monkeypatch):
-    monkeypatch.setattr(parts, "test_newest", lambda arguments: 0)
+def test_a_release_runs_the_tests_that_measure_without_workers(commands):
     assert run.main(["ci", "lint", "--release"]) == 0
     [alone] = [words for words in commands if "alone" in words]
     assert "-n" not in alone
@@ -99,12 +96,26 @@ def test_the_script_needs_only_the_standard_library_and_runs_from_any_folder(tmp
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_an_old_python_is_told_what_is_wrong():
+def run_as_old_python(script, path):
+    program = f"import runpy, sys; sys.version_info = (3, 6); runpy.run_path({str(script)!r}, run_name='__main__')"
+    words = [sys.executable, "-I", "-S", "-c", program, "--extras=sql"]
+    return subprocess.run(words, capture_output=True, text=True, env={"PATH": str(path)})
+
+
+def test_an_old_python_is_told_what_is_wrong(tmp_path):
     ast.parse(Path(run.__file__).read_text(), feature_version=(3, 6))
-    program = f"import runpy, sys; sys.version_info = (3, 6); runpy.run_path({run.__file__!r})"
-    done = subprocess.run([sys.executable, "-I", "-S", "-c", program], capture_output=True, text=True)
+    done = run_as_old_python(run.__file__, tmp_path)
     assert done.returncode == 1
-    assert done.stderr.startswith("smtpmesh needs Python 3.11 or newer")
+    assert done.stderr.startswith("smtpmesh needs Python 3.15 or newer")
+
+
+@pytest.mark.parametrize("name", ["run.py", "install.py"])
+def test_an_old_python_hands_a_script_to_the_right_one(tmp_path, name):
+    script = Path(run.__file__).with_name(name)
+    ast.parse(script.read_text(), feature_version=(3, 9))
+    (tmp_path / "python3.15").write_text('#!/bin/sh\necho "$@"\n')
+    (tmp_path / "python3.15").chmod(0o755)
+    assert run_as_old_python(script, tmp_path).stdout == f"{script} --extras=sql\n"
 
 
 def test_an_unknown_part_is_an_error(commands):

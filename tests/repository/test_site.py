@@ -1,7 +1,5 @@
 """The manual builds as a site without warnings, and has navigation and search."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -3,8 +3,6 @@
 The examples have `MODULE` in place of a test module's name, because the check reads this file too.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

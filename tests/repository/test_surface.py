@@ -1,7 +1,5 @@
 """Programs that follow the manual of the last release keep working: every name that it shows is still offered."""
 
-from __future__ import annotations
-
 from tests.repository.surface import RECORD, collect_surface
 
 

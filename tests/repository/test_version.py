@@ -1,7 +1,5 @@
 """The versions of builds from clones and archives, and the order that pip and apt give them."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What `pip install` gives: the packages with their types, the manual, and peace with a project's own modules."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

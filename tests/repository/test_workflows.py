@@ -1,7 +1,5 @@
 """The workflows call commands that exist, and keep up with the fuzzers. Their syntax is left to actionlint."""
 
-from __future__ import annotations
-
 import re
 
 from deploy import run

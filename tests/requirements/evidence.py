@@ -1,7 +1,5 @@
 """Finds which test says that it shows which requirement, without importing a test."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

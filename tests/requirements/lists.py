@@ -1,7 +1,5 @@
 """Reads the lists of requirements."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Renders the manual's page of RFCs and deviations, and the table of all requirements with their tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 

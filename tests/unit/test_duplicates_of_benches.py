@@ -1,7 +1,5 @@
 """The benchmarks with real relays excuse a duplicate only if the recorded faults and logs bear out its cause."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The benchmarks attribute processor time, instructions and TLS handshakes correctly."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from collections import Counter

@@ -4,8 +4,6 @@ gRPC can only connect to an address, so each member gets a Unix socket at which 
 sockets are in Linux's abstract namespace, so that a killed node leaves no file. They serve only this process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ A gossip session between two nodes shows that they have a link. Its absence show
 cluster has sessions with only a few others. So a link without a session is tried too, but later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -4,8 +4,6 @@ A caller names only members, never an address or a port. `Dialler` finds those, 
 shown its certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

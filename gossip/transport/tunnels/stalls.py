@@ -1,7 +1,5 @@
 """Bounds the number of tunnels whose receiver does not read. Each of them occupies under 2 MiB of buffers."""
 
-from __future__ import annotations
-
 import time
 
 from gossip.transport.tunnels.streams import Stream

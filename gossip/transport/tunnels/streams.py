@@ -1,7 +1,5 @@
 """Opens a stream of bytes to a member, directly or along a path, and copies between two such streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

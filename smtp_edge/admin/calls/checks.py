@@ -1,7 +1,5 @@
 """The admin calls with which an operator tests a smart host, or the targets of notices."""
 
-from __future__ import annotations
-
 from itertools import zip_longest
 
 import structlog

@@ -1,7 +1,5 @@
 """The admin call that returns the content of a waiting message, in pieces, because streams are not forwarded."""
 
-from __future__ import annotations
-
 import structlog
 
 from smtp_edge.admin.calls.handler import DATA_LOSS, NOT_FOUND, shows_mail

@@ -4,8 +4,6 @@ Requests and responses pass as bytes, so every unary call of the admin service c
 what it allows (`roles`). The member sees this node's certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -6,8 +6,6 @@ time from `node.context`, so that it also works in a simulation. To refuse a cal
 lists, or a `CallError` with one of the codes below.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any

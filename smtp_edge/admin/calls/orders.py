@@ -1,7 +1,5 @@
 """The admin calls with which an operator drains nodes and smart hosts, pins routes and reloads the configuration."""
 
-from __future__ import annotations
-
 from router.decision import Hop, HopKind
 from router.hop_ids import HOST_PREFIX
 from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, changes, reads

@@ -1,7 +1,5 @@
 """The admin calls that tell of past outages: from this node's outage log, and merged from those of all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -15,7 +13,7 @@ from smtp_edge.admin import outage_words
 from smtp_edge.admin.calls.forwarder import AWAY, Forwarder
 from smtp_edge.admin.calls.handler import INVALID_ARGUMENT, reads
 from smtp_edge.admin.calls.search import UNIX_S_MAX
-from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer, T
+from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer
 from smtp_edge.admin.client.connection import READER_HEADER
 from smtp_edge.admin.client.outages import DAY_S, OUTAGES_MAX, add_counts, merge_sightings, plan_counts, plan_sightings
 from smtp_edge.base.monitoring.histogram import BUCKETS
@@ -153,7 +151,7 @@ def _list_others(members: Iterable[MemberStatus]) -> list[MemberStatus]:
     return [member for _, member in sorted(by_name.items()) if member.state is not MemberState.SELF]
 
 
-async def _ask(
+async def _ask[T](
     node: Node, members: Iterable[MemberStatus], method: str, request: Message, parse: Callable[[bytes], T]
 ) -> list[NodeAnswer[T]]:
     """Make a call at several members at once, with the rights of a reader."""

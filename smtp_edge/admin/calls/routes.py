@@ -1,7 +1,5 @@
 """The admin calls that show where mail goes, and where it would go after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The admin calls with which a node answers for its own mail: searches, reports, and the series for charts."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict
@@ -155,7 +153,7 @@ async def get_series(node: Node, request: pb.GetSeriesRequest) -> pb.GetSeriesRe
                 at_s = start_s + 60 * minute
                 if starts_s.start <= at_s < starts_s.stop:
                     period = (at_s - starts_s.start) // starts_s.step
-                    sums[provider, period] = list(map(add, sums[provider, period], row))
+                    sums[provider, period] = list(map(add, sums[provider, period], row, strict=False))
     return pb.GetSeriesResponse(
         points=(
             pb.SeriesPoint(

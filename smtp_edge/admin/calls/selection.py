@@ -1,12 +1,9 @@
 """Validates and converts the filters, such as sender or age, by which an admin request selects queued deliveries."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from smtp_edge.config.values.sender_names import SenderNames, parse_name, parse_stored_name, read_pasted
 from smtp_edge.core.queue.entry import DeliveryState
@@ -14,7 +11,6 @@ from smtp_edge.core.queue.selection import NULL_SENDER, PlannedMessage, Selectio
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
-E = TypeVar("E", bound=enum.Enum)
 VALUES_MAX = 500
 """Most values in one filter of a request, such as its domains. Each becomes a parameter of an SQL statement."""
 
@@ -71,7 +67,7 @@ def narrow_to_plan(selection: Selection, plan: pb.PlannedMail) -> Selection:
     return replace(selection, queue_ids=tuple(planned), planned=planned, planned_damaged=damaged)
 
 
-def read_words(words: Iterable[str], kind: type[E], name: str) -> list[E]:
+def read_words[E: enum.Enum](words: Iterable[str], kind: type[E], name: str) -> list[E]:
     """Convert words to members of an enumeration. Raises SelectionError, which lists the valid words."""
     members = []
     for word in words:

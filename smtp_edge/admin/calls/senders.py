@@ -1,7 +1,5 @@
 """The admin calls with which an operator stops, resumes and lists senders, and deals with their held mail."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from dataclasses import asdict
 from typing import Any

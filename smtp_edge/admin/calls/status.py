@@ -1,7 +1,5 @@
 """The admin calls that report the state of this node, and the events that it sees."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 from gossip.status import EventKind

@@ -1,7 +1,5 @@
 """The admin calls with which an operator lists, adds and removes the addresses that get no mail."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

@@ -3,20 +3,15 @@
 This module imports no gRPC, so that commands that only print their help start quickly.
 """
 
-from __future__ import annotations
-
 import enum
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from smtp_edge.config.values.endpoints import UNIX, ClusterFiles
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 
 class UnreachableError(Exception):
@@ -73,12 +68,12 @@ class Failure(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeAnswer(Generic[T_co]):
+class NodeAnswer[T]:
     """One node's answer to an admin call, or the reason why the call failed."""
 
     node: str
     """The node's name. It is empty if the caller knows only the node's address."""
-    value: T_co | None = None
+    value: T | None = None
     """The answer, or None if the call failed."""
     failure: Failure | None = None
     reason: str = ""
@@ -97,12 +92,12 @@ class NodeAnswer(Generic[T_co]):
     """True if the node is silent only because there is no link to it, and gossip shows that it runs."""
 
 
-def list_values(answers: Iterable[NodeAnswer[T]]) -> list[T]:
+def list_values[T](answers: Iterable[NodeAnswer[T]]) -> list[T]:
     """Return the answers of the nodes whose calls have succeeded."""
     return [answer.value for answer in answers if answer.value is not None]
 
 
-def list_named_values(answers: Iterable[NodeAnswer[T]]) -> list[tuple[str, T]]:
+def list_named_values[T](answers: Iterable[NodeAnswer[T]]) -> list[tuple[str, T]]:
     """Return the name and the answer of each node whose call has succeeded."""
     return [(answer.node, answer.value) for answer in answers if answer.value is not None]
 

@@ -5,8 +5,6 @@ that answers lists the members of the cluster, and forwards the calls to them (`
 the same time, so nodes that hang cost their timeout only once.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable, Collection, Sequence
@@ -15,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Never
 
-from smtp_edge.admin.client.answers import CallError, Entry, Failure, NodeAnswer, NoLinkError, T, UnreachableError
+from smtp_edge.admin.client.answers import CallError, Entry, Failure, NodeAnswer, NoLinkError, UnreachableError
 from smtp_edge.admin.client.connection import AdminClient
 from smtp_edge.admin.client.node_client import NodeClient
 from smtp_edge.admin.wording import omit_events
@@ -35,7 +33,7 @@ OTHER_NODES = "other nodes"
 """The name under which the rest of the cluster is reported if no entry can list its members."""
 
 
-Ask = Callable[[NodeClient], T]
+type Ask[T] = Callable[[NodeClient], T]
 """A function that makes one or more calls at a node, and returns their result, which must not be None."""
 Listing = NodeAnswer[pb.ListNodesResponse]
 """An entry's answer to the question for the members of its cluster."""
@@ -77,12 +75,12 @@ class Cluster:
         for client in clients.values():
             client.close()
 
-    def ask_entries(self, ask: Ask[T]) -> list[NodeAnswer[T]]:
+    def ask_entries[T](self, ask: Ask[T]) -> list[NodeAnswer[T]]:
         """Call `ask` for each entry and for no other node, and return the answers in the order of the entries."""
         self._entries = [entry.prefer_socket() for entry in self._entries]  # a node may start after its console
         return _run_all([partial(self._ask_entry, entry, entry.worker, ask) for entry in self._entries])
 
-    def ask(
+    def ask[T](
         self, ask: Ask[T], *, nodes: Collection[str] = (), changes: bool = False, with_stopped: bool = False
     ) -> list[NodeAnswer[T]]:
         """Call `ask` once for every node, or for the named nodes, each in a thread. Failures are returned as answers.
@@ -101,7 +99,7 @@ class Cluster:
                 return [*_run_all(jobs), *_refuse_unknown(listing.value.nodes, nodes)]
         return self._ask_without_members(listings, ask, nodes)
 
-    def _plan_calls(
+    def _plan_calls[T](
         self,
         listings: Sequence[Listing],
         forwarder: Entry,
@@ -140,25 +138,27 @@ class Cluster:
         self._names[entry.address] = reported_name
         return own_name or reported_name
 
-    def _plan_entry_call(self, entry: Entry, listing: Listing, ask: Ask[T]) -> Callable[[], NodeAnswer[T]]:
+    def _plan_entry_call[T](self, entry: Entry, listing: Listing, ask: Ask[T]) -> Callable[[], NodeAnswer[T]]:
         """Return a job that calls `ask` for an entry, or that repeats the failure of an entry which was silent."""
         name = self._names[entry.address]
         if listing.failure is Failure.SILENT:  # a second call would wait for the timeout again
             return lambda: replace(_keep_failure(listing), node=name)
         return partial(self._ask_entry, entry, name, ask)
 
-    def _ask_without_members(self, listings: list[Listing], ask: Ask[T], nodes: Collection[str]) -> list[NodeAnswer[T]]:
+    def _ask_without_members[T](
+        self, listings: list[Listing], ask: Ask[T], nodes: Collection[str]
+    ) -> list[NodeAnswer[T]]:
         """Ask only the entries, because none of them could list the members. `listings` holds their failures."""
         if nodes or all(listing.failure in (Failure.SILENT, Failure.CLOSED) for listing in listings):
             return [_keep_failure(listing) for listing in listings]
         reason = f"cannot be listed: {listings[0].reason}"
         return [*self.ask_entries(ask), NodeAnswer(OTHER_NODES, failure=Failure.SILENT, reason=reason, required=False)]
 
-    def _ask_entry(self, entry: Entry, name: str, ask: Ask[T]) -> NodeAnswer[T]:
+    def _ask_entry[T](self, entry: Entry, name: str, ask: Ask[T]) -> NodeAnswer[T]:
         client = NodeClient(partial(self._send_to_entry, entry), name, local=True)
         return replace(_try(ask, client), local=True, worker=entry.worker)
 
-    def _ask_member(self, entry: Entry, member: pb.Node, ask: Ask[T], *, required: bool) -> NodeAnswer[T]:
+    def _ask_member[T](self, entry: Entry, member: pb.Node, ask: Ask[T], *, required: bool) -> NodeAnswer[T]:
         client = NodeClient(partial(self._send_to_member, entry, member), member.name)
         answer = _try(ask, client)
         return replace(answer, required=required, peer_rights=member.peer_rights, has_left=not _is_expected(member))
@@ -194,7 +194,7 @@ class Cluster:
         return client
 
 
-def _try(ask: Ask[T], client: NodeClient) -> NodeAnswer[T]:
+def _try[T](ask: Ask[T], client: NodeClient) -> NodeAnswer[T]:
     """Call `ask` for one node, and return its result or its failure as an answer."""
     try:
         return NodeAnswer(client.node, ask(client))
@@ -210,7 +210,7 @@ def _keep_failure(listing: Listing) -> NodeAnswer[Never]:
     return NodeAnswer(listing.node, None, listing.failure, listing.reason, listing.local, listing.worker)
 
 
-def _run_all(jobs: Sequence[Callable[[], NodeAnswer[T]]]) -> list[NodeAnswer[T]]:
+def _run_all[T](jobs: Sequence[Callable[[], NodeAnswer[T]]]) -> list[NodeAnswer[T]]:
     """Run the jobs at the same time, and return their answers in the order of the jobs."""
     if len(jobs) < 2:
         return [job() for job in jobs]

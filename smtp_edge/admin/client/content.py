@@ -1,7 +1,5 @@
 """Fetches the content of a waiting message from the node that has it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from smtp_edge.admin.client.node_client import NodeClient

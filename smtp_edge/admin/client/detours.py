@@ -1,7 +1,5 @@
 """Says why a node passes the mail of a route to other nodes, from its routing table. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Says what has become of the recipients of a message, for `find` and the console. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Asks a node what a failure or a drain would do to the mail, for `what-if`, `host drain` and the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,8 +4,6 @@ Each node records when it saw each member running, and when it ran itself. A mem
 in which others saw it and it has no record of its own: it is gone, or its queue was lost or restored from a backup.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

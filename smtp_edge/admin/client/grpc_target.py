@@ -3,8 +3,6 @@
 gRPC parses `unix:PATH` as a URI, so socket paths with special characters cannot be passed unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Judges what the nodes have answered to the drain of a smart host, or to its end. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 

@@ -4,8 +4,6 @@ A message that crossed nodes has a record at each of them, with different queue 
 which a list or an alias has replaced it count as its parts. These functions do no I/O; `search.py` makes the calls.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

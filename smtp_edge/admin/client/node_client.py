@@ -6,15 +6,9 @@
 The methods are those of the stub that is generated from `admin.proto`, so a new call needs no code here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 from smtpmesh.admin.v1.admin_pb2_grpc import AdminStub
-
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 TIMEOUT_S = 10.0
 """How long a node may take to answer a call, unless the caller sets another limit."""
@@ -43,7 +37,7 @@ class _Channel:
     def __init__(self, send: Send) -> None:
         self._send = send
 
-    def unary_unary(
+    def unary_unary[Request, Response](
         self,
         path: str,
         request_serializer: Callable[[Request], bytes],

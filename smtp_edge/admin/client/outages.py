@@ -11,8 +11,6 @@ The time from the last failure to the first success is unknown.
 `gather_outages` makes the calls for commands and the console. The other functions do no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import defaultdict
@@ -23,7 +21,6 @@ from typing import NamedTuple
 
 from smtp_edge.admin.client.answers import (
     NodeAnswer,
-    T,
     UnreachableError,
     describe_missing,
     list_named_values,
@@ -103,7 +100,7 @@ def gather_counts(cluster: Nodes, merged: pb.ListOutagesResponse) -> None:
         add_counts(merged, _ask_remaining(cluster, lambda client: client.GetDelivered(request), merged.missing))
 
 
-def _ask_remaining(cluster: Nodes, ask: Ask[T], missing: Mapping[str, str]) -> list[NodeAnswer[T]]:
+def _ask_remaining[T](cluster: Nodes, ask: Ask[T], missing: Mapping[str, str]) -> list[NodeAnswer[T]]:
     def ask_unless_missing(client: NodeClient) -> T:
         if client.node in missing:
             raise UnreachableError(missing[client.node])

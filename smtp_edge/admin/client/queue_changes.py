@@ -7,8 +7,6 @@ the plan, so it outlasts a restart of a node. Nodes of release 0.12.0 change a d
 conditions of a selection, so they are left out wherever that could make a difference.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Computes messages per second from the nodes' cumulative delivery counters."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass

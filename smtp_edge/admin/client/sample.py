@@ -1,7 +1,5 @@
 """Polls all nodes of a cluster for their state, with the admin calls and the findings of `smtpmesh health`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

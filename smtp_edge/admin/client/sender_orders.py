@@ -1,7 +1,5 @@
 """Stops and resumes senders, and judges the result, for the commands and for the console."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 

@@ -4,8 +4,6 @@ A provider is listed if any node's configuration or links name it, so one that i
 state of each link is the word of the node that has it. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A text names a period and not an instant: `yesterday` is a whole day, and `14:00
 is completed so that the period does not begin in the future.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from dataclasses import dataclass

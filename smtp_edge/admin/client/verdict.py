@@ -1,7 +1,5 @@
 """Defines the verdict on an operator's change, which the commands print and the console shows."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

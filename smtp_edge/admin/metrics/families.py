@@ -5,8 +5,6 @@ label has a bounded number of values. The busiest `CLASSES_MAX` destination clas
 under their own names, and the rest are combined under the name `other`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime

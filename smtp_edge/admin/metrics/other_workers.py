@@ -4,8 +4,6 @@ The kernel gives each worker a share of the new connections, even if that worker
 process has ended gets none, and so does not count.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 
@@ -37,6 +35,6 @@ async def _ask(endpoint: Endpoint) -> str:
                 reason = await reader.readline()
     except ConnectionRefusedError:
         return ""
-    except (OSError, EOFError, ValueError, asyncio.LimitOverrunError):
+    except OSError, EOFError, ValueError, asyncio.LimitOverrunError:
         return "does not answer"
     return "" if head.startswith(b"HTTP/1.1 200 ") else reason.decode(errors="replace").strip()

@@ -4,8 +4,6 @@ The values are read on the node's event loop when a scrape arrives. The node the
 no thread sees a value while it changes, and metrics cost nothing between scrapes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import heapq

@@ -1,7 +1,5 @@
 """Reports how much mail a draining node still has, and why that mail has not been handed to other nodes yet."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

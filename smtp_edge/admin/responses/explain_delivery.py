@@ -4,8 +4,6 @@ The answer gives the reason for the delay, what happens next, and what must chan
 message. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Reads from a message's history why a delivery that has ended was late. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from router.waiting import describe_failure, names_host

@@ -4,13 +4,11 @@ The queue knows states such as "relayed", which may mean delivered, passed to a 
 functions tell them apart with the help of the message's history. They do no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from router.decision import HopKind
 from router.hop_ids import name_hop
@@ -52,9 +50,6 @@ class _Shown(NamedTuple):
     hop: str = ""
     reply: str = ""
     detail: str = ""
-
-
-_Line = TypeVar("_Line", HistoryNote, _Shown)
 
 
 def convert_refusal(refusal: FoundRefusal, node_name: str, *, with_events: bool) -> pb.MailRecord:
@@ -343,7 +338,7 @@ def _rank_report(late: LateOutcome) -> tuple[bool, bool]:
     return late.is_verified, late.kind is Later.COMPLAINED
 
 
-def _add_owners(notes: Sequence[_Line], node_name: str) -> list[tuple[_Line, str]]:
+def _add_owners[Line: (HistoryNote, _Shown)](notes: Sequence[Line], node_name: str) -> list[tuple[Line, str]]:
     """Pair each note with the name of the node that had the message then, which differs before a takeover."""
     history = []
     for note in reversed(notes):

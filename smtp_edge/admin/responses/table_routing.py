@@ -3,8 +3,6 @@
 Other `route` sinks may have side effects, and are not asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ unless the caller may make changes here. The gossip port does not offer this ser
 once.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The TLS handshake alone is not enough, because gRPC does not know which certificates the cluster has revoked.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any

@@ -10,8 +10,6 @@ The address at which an admin call arrives decides who may make it:
 `roles` decides which of these callers may also make changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

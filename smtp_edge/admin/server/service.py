@@ -1,7 +1,5 @@
 """Offers the handlers of `smtp_edge.admin.calls` as the gRPC service smtpmesh.admin.v1.Admin."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The values that DNS lookups return."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -13,8 +13,6 @@ finds out whether the domain or the resolver is at fault. dnspython's resolver i
 for an answer. An answer is *secure* if the resolver has validated it (RFC 4035) and `trust_ad` is set.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

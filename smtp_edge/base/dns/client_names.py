@@ -1,7 +1,5 @@
 """Finds the host name of an IP address, and checks that the name leads back to the address (RFC 8601 section 3)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address

@@ -4,8 +4,6 @@ dnspython builds, sends and parses the messages. Each question has a random id a
 port, so that a response is hard to forge (RFC 5452 section 9).
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Works out what a response says about the name and the type that were asked for."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import dns.flags

@@ -4,8 +4,6 @@ Lines and options that are not understood are ignored. `search` and `ndots` do n
 needs are absolute. dnspython's own parser refuses the whole file for one odd line.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from contextlib import suppress
@@ -33,7 +31,7 @@ def read_resolv_conf() -> NameServers:
     """Read the file as it is now. Raises OSError for a passing fault, such as a lack of descriptors."""
     try:
         return parse_resolv_conf(RESOLV_CONF.read_bytes())
-    except (FileNotFoundError, PermissionError, IsADirectoryError):
+    except FileNotFoundError, PermissionError, IsADirectoryError:
         return parse_resolv_conf(b"")
 
 

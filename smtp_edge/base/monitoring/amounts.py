@@ -1,7 +1,5 @@
 """Formats durations, sizes, counts and lists for operators, and parses the durations that they write."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

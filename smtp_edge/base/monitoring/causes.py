@@ -3,8 +3,6 @@
 `health`, notices and the console take their words from this table, and docs/on-call.md is generated from it.
 """
 
-from __future__ import annotations
-
 import enum
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The status of queue replication on one node, as the admin service and the command line show it."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The counters are plain integers without locks, so use them only on the event loop.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ their texts through `tidy_error_text`, which recognises secrets by their form. C
 other side's answer through `hide_secrets`, because servers repeat what they do not understand.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote_plus
 

@@ -3,8 +3,6 @@
 All of them use the same buckets, so their percentiles agree, and the counts of several nodes can be added.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Addresses are recognised by their `@`, wherever they stand, because replies and errors repeat them.
 """
 
-from __future__ import annotations
-
 import re
 
 import structlog

@@ -1,7 +1,5 @@
 """Formats log events as JSON, plain text or coloured text. No line contains a control character."""
 
-from __future__ import annotations
-
 import json
 import time
 from abc import ABC, abstractmethod

@@ -11,8 +11,6 @@ costs little more than a few. Warnings and errors are written at once, after the
 logged for every message (`record_writer`) are also formatted in batches, when they are written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

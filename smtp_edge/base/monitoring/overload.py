@@ -13,8 +13,6 @@ An overloaded node replies 452 to MAIL. Other nodes also learn of the overload b
 that, they send fewer messages at once, in proportion to the advertised headroom.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The rules are in the module `overload`. Memory is measured only on Linux.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -159,7 +157,7 @@ def read_memory() -> int:
     """Return the resident memory of this process in bytes, or 0 if it is unknown."""
     try:
         return int(_STATM.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
 
 

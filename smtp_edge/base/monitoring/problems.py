@@ -4,8 +4,6 @@ A log line is seen once, if at all. Any part of the node that cannot do its job 
 a subject, and clears it when the job works again.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A slow disk keeps finishing work, however much of it waits. So only the time in which nothing has ended counts.
 """
 
-from __future__ import annotations
-
 import math
 
 STALLED_S = 2.0

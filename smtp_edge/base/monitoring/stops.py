@@ -1,7 +1,5 @@
 """Groups the findings that stop the same mail, so that their effect can be said once. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

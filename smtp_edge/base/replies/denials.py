@@ -4,8 +4,6 @@ RFC 5321 gives each reply code a sentence, such as "mailbox unavailable" for 550
 reply with that code. The functions take the result of `extract_words`, and a status code without its first digit.
 """
 
-from __future__ import annotations
-
 from smtp_edge.base.replies.phrases import Phrase
 
 UNKNOWN_USER = (

@@ -1,7 +1,5 @@
 """Builds a `Reply` from the lines that a server has sent, or that a person has written down."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

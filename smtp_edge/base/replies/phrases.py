@@ -7,8 +7,6 @@ Only words are compared; case and punctuation do not matter. A phrase may use th
     *       up to `GAP_WORDS_MAX` other words
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import cached_property

@@ -11,8 +11,6 @@ The first of these that fits decides:
 A reading can be wrong. `router.refusals` corrects it by what happens to other mail.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ themselves, because providers also use them for caps and outages. The functions 
 a status code without its first digit.
 """
 
-from __future__ import annotations
-
 from router.reading import Stage
 from smtp_edge.base.replies.denials import find_other_cause
 from smtp_edge.base.replies.phrases import Phrase

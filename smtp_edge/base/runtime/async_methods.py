@@ -1,7 +1,5 @@
 """Checks that the methods of a plugin which the node awaits are defined with `async def`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@ Each failure goes to the event loop's exception handler, so an owner needs no re
 `handle_loop_errors`, which logs the failure and shows it in `smtpmesh health`. A simulation fails its run instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -11,8 +11,6 @@ mapped into memory, so writing an id costs no system call, and the kernel keeps 
 Other threads may be waiting for I/O, so their messages are not blamed if the process is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import itertools
@@ -26,12 +24,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from smtp_edge.base.runtime.task_variables import setting
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 MARKS_FILE = "working-on"
 """The file that says which message each thread is working on. It has one slot for each thread."""
@@ -123,7 +118,7 @@ class Breadcrumbs:
         task.add_done_callback(lambda _: work.close())  # a task that is cancelled at once never awaits it
         return task
 
-    def call(self, slot: int | None, queue_id: str, work: Callable[[], T]) -> T:
+    def call[T](self, slot: int | None, queue_id: str, work: Callable[[], T]) -> T:
         """Call `work`, and record `queue_id` in the given slot of the file while it runs.
 
         If `slot` is None, the slot of the calling thread is used.
@@ -139,7 +134,7 @@ class Breadcrumbs:
             self._marks[place] = outer
 
 
-async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
+async def working_on[T](queue_id: str, work: Coroutine[Any, Any, T]) -> T:
     """Await `work`, and record the message `queue_id` as the suspected cause if the process dies while `work` runs."""
     breadcrumbs = asyncio.get_running_loop().get_task_factory()
     if not isinstance(breadcrumbs, Breadcrumbs):
@@ -152,7 +147,7 @@ async def working_on(queue_id: str, work: Coroutine[Any, Any, T]) -> T:
         job.queue_id = ""
 
 
-def call_for(queue_id: str, work: Callable[[], T]) -> T:
+def call_for[T](queue_id: str, work: Callable[[], T]) -> T:
     """Call `work` on the event loop, and record the message `queue_id` as the suspected cause if the process dies."""
     breadcrumbs = asyncio.get_running_loop().get_task_factory()
     return breadcrumbs.call(LOOP_SLOT, queue_id, work) if isinstance(breadcrumbs, Breadcrumbs) else work()
@@ -163,7 +158,7 @@ class MarkingExecutor(ThreadPoolExecutor):
 
     slot: int | None = None
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule the call, as `ThreadPoolExecutor.submit` does."""
         job = _job.get()
         if job is None:
@@ -172,7 +167,7 @@ class MarkingExecutor(ThreadPoolExecutor):
 
 
 @types.coroutine
-def _mark_steps(job: _Job, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def _mark_steps[T](job: _Job, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await `work`, and record the job's queue id in the file only while `work` computes, never while it waits."""
     thrown: BaseException | None = None
 

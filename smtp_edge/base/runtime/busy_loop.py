@@ -4,8 +4,6 @@ systemd and our supervisor have watchdogs, but a plain container has none. The l
 was paused or is overloaded does not use it up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import os

@@ -4,8 +4,6 @@ A small message needs some fifteen iterations from the connection to the final r
 handled a chunk in each iteration, the small one would wait for three hundred chunks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The retry times of deferred mail are wall-clock times. If the clock is set back 
 away.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import datetime

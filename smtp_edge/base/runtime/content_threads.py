@@ -5,29 +5,23 @@ are copied, synced and removed in a small pool. In asyncio's default pool, a bur
 look-ups wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import AsyncGenerator, Callable, Iterator
-from typing import TypeVar, TypeVarTuple
 
 from smtp_edge.base.runtime.breadcrumbs import CONTENT_SLOT, MarkingExecutor
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 DISK_THREADS_COUNT = 8
 """The most spool files that are worked on at once. A disk combines the syncs that wait together."""
 BATCH_BYTES = 256 * 1024
 
 
-async def run_in_content_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def run_in_content_thread[T, *Arguments](work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Call `work` in the one thread that processes message content, and return its result. Calls run in order."""
     return await asyncio.get_running_loop().run_in_executor(_content_executor(), work, *arguments)
 
 
-async def iterate_in_content_thread(pieces: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
+async def iterate_in_content_thread(pieces: Iterator[bytes]) -> AsyncGenerator[bytes]:
     """Yield the pieces of an iterator that runs in the content thread. Other jobs get a turn after `BATCH_BYTES`."""
 
     def take_batch() -> tuple[list[bytes], bool]:
@@ -48,7 +42,7 @@ async def iterate_in_content_thread(pieces: Iterator[bytes]) -> AsyncGenerator[b
             yield piece
 
 
-async def run_in_disk_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+async def run_in_disk_thread[T, *Arguments](work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
     """Call `work` in one of the threads for spool files, and return its result."""
     return await asyncio.get_running_loop().run_in_executor(disk_executor(), work, *arguments)
 

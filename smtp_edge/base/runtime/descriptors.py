@@ -4,8 +4,6 @@ Without a reserve, clients could take every descriptor. The node could then neit
 message, and further clients would be cut off without a reply.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 from pathlib import Path

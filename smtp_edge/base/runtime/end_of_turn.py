@@ -8,15 +8,10 @@ A batch goes on collecting for a few turns while the loop has other work in each
 batch waits, so a single message is not delayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 LULL_TURNS_MAX = 8
 """The most turns for which work waits for a lull, which is a turn without other scheduled work."""
@@ -92,7 +87,7 @@ def end_of_turn(loop: asyncio.AbstractEventLoop) -> EndOfTurn:
     return EndOfTurn(loop)
 
 
-class Batch(Generic[T]):
+class Batch[T]:
     """Collects items until the event loop has a lull, and then passes them to `handle` together."""
 
     def __init__(self, handle: Callable[[Sequence[T]], None]) -> None:

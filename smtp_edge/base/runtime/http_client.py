@@ -1,7 +1,5 @@
 """What the HTTP clients of a node have in common. aiohttp is large, so importing this module does not import it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from base64 import b64encode
@@ -107,6 +105,6 @@ def parse_retry_after(value: str, at: datetime) -> float:
             return min(float(value), RETRY_AFTER_MAX_S)
         date = parsedate_to_datetime(value)
         seconds = (date.replace(tzinfo=date.tzinfo or UTC) - at).total_seconds()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(0.0, seconds), RETRY_AFTER_MAX_S)

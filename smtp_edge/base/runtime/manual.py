@@ -1,7 +1,5 @@
 """Finds the pages of the manual, which are installed with the program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[2]

@@ -15,8 +15,6 @@ probe is made at once and then repeated, and the server is out only for as long 
 server that is avoided fail at once. One without a probe is never avoided, because a client could bring that about.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib
@@ -25,7 +23,7 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import structlog
@@ -38,7 +36,6 @@ from smtp_edge.config.values.networks import parse_address
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 Address = tuple[str, int] | str
 """A host with a port, or the path of a Unix socket."""
 
@@ -173,7 +170,7 @@ class OutsideServer:
         if self._shown:
             self._show()
 
-    async def in_thread(self, function: Callable[..., T], *arguments: object) -> T:
+    async def in_thread[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Run a blocking function in one of this server's threads, which never keep the process from ending.
 
         If the caller is cancelled, the function keeps its thread until it returns. Shut down its socket to end it.
@@ -300,7 +297,7 @@ def show_outages(problems: Problems) -> None:
     _problems[asyncio.get_running_loop()] = problems
 
 
-def start_thread(name: str, function: Callable[[], T]) -> asyncio.Future[T]:
+def start_thread[T](name: str, function: Callable[[], T]) -> asyncio.Future[T]:
     """Run a function in a new daemon thread. The threads of an executor would delay the exit of the process."""
     result = concurrent.futures.Future[T]()
     result.set_running_or_notify_cancel()

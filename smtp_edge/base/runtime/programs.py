@@ -1,9 +1,8 @@
 """Runs another program so that neither it nor its pipes outlast the caller."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 from asyncio.subprocess import Process, SubprocessStreamProtocol
@@ -14,13 +13,6 @@ BUFFER_BYTES = 64 * 1024
 STDIN = 0
 
 
-class _Streams(SubprocessStreamProtocol):
-    """Takes it for no error that a program leaves its input unread. Python 3.11.2 would log the broken pipe."""
-
-    def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        super().pipe_connection_lost(fd, None if fd == STDIN else exc)
-
-
 @contextlib.asynccontextmanager
 async def running(command: Sequence[str], **options: Any) -> AsyncIterator[Process]:
     """Start a program with the options of `asyncio.create_subprocess_exec`, and kill it if it outlasts the block.
@@ -29,7 +21,8 @@ async def running(command: Sequence[str], **options: Any) -> AsyncIterator[Proce
     unread or a child of the program has inherited them.
     """
     loop = asyncio.get_running_loop()
-    transport, protocol = await loop.subprocess_exec(lambda: _Streams(BUFFER_BYTES, loop), *command, **options)
+    streams = functools.partial(SubprocessStreamProtocol, BUFFER_BYTES, loop)
+    transport, protocol = await loop.subprocess_exec(streams, *command, **options)
     process = Process(transport, protocol, loop)
     pipes = [transport.get_pipe_transport(number) for number in range(3)]
     try:

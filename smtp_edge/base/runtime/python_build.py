@@ -1,7 +1,5 @@
 """Detects a Python interpreter that was built without optimisation, so that the node can warn that it is slow."""
 
-from __future__ import annotations
-
 import re
 import sysconfig
 

@@ -6,8 +6,6 @@ WATCHDOG=1    its event loop is still running
 STOPPING=1    it has begun to shut down
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

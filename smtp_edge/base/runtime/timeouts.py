@@ -7,8 +7,6 @@ An event loop timer for each message would cost more than the rest of its handli
 timeouts of a loop ten times a second, while there are any.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import TracebackType
 

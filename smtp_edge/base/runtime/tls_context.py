@@ -1,10 +1,8 @@
 """Makes the TLS contexts for all connections outside the cluster, and explains why a PEM file cannot be used.
 
-Python 3.13 changed the defaults of `ssl.create_default_context`. The contexts made here trust the same certificates as
-curl under every version: an authority need not be a root, and need not meet every demand of RFC 5280.
+Unlike those of `ssl.create_default_context`, the contexts made here trust the same certificates as curl:
+an authority need not be a root, and need not meet every demand of RFC 5280.
 """
-
-from __future__ import annotations
 
 import ssl
 from pathlib import Path

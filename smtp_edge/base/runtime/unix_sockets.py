@@ -4,8 +4,6 @@ By TCP, a connection to a server with a full backlog takes longer. A Unix socket
 and asyncio takes that for a connection in progress. Nothing signals that the backlog has room again, so this polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

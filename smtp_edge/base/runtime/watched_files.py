@@ -8,15 +8,13 @@ replaced yet.
 The node asks each `FileOwner` for its values and checks them every few seconds (`smtp_edge.setup.file_watcher`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import structlog
 
@@ -24,7 +22,6 @@ from smtp_edge.config.text_files import REPLACING_FILE
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 Version = tuple[tuple[int, ...], ...]
 
 RETRY_S = 30.0
@@ -37,7 +34,7 @@ With a higher value, slower writers are covered, but mail waits longer after a l
 REWRITE_POLL_S = 0.02
 
 
-class Watched(Generic[T]):
+class Watched[T]:
     """A value that `load` builds from files, and builds again when they change.
 
     The constructor calls `load` and lets its exception pass. Later calls run in a thread, and an exception then only
@@ -116,7 +113,7 @@ class Watched(Generic[T]):
         """Wait while a file may be half written, because its missing lines would refuse mail and logins for good."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REWRITE_S):
-                while any(map(_is_being_rewritten, self._loaded, self.find_version())):  # noqa: ASYNC110
+                while any(map(_is_being_rewritten, self._loaded, self.find_version(), strict=False)):  # noqa: ASYNC110
                     await asyncio.sleep(REWRITE_POLL_S)
 
     async def _read(self) -> None:
@@ -152,7 +149,7 @@ class FileOwner:
     watched_files: Sequence[Watched[Any]] = ()
     """The values that the node keeps up to date for as long as this object is in use."""
 
-    def watch_files(self, load: Callable[[], T], *paths: Path | str | None, kind: str = "file") -> Watched[T]:
+    def watch_files[T](self, load: Callable[[], T], *paths: Path | str | None, kind: str = "file") -> Watched[T]:
         """Call `load` now, and again in a thread whenever one of the files has changed. Use the result's `value`.
 
         An exception of the first call passes to the caller. After a later one the previous value stays in use, and

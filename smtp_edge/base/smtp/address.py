@@ -4,8 +4,6 @@ Addresses are kept as they were written: the local part belongs to its host (RFC
 longer than the 64 octets of RFC 5321, which bounce addresses of mailing lists often are.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import string
@@ -49,7 +47,6 @@ _LOOSE_DOTS = re.compile(f"{beyond_ascii(f'{_ATEXT}.')}+")
 """Matches an unquoted local part with dots in any position, such as `ups.` or `a..b`, which RFC 5321 forbids."""
 _ASCII_ATOM = f"[{re.escape(_ATEXT)}]++"
 _ASCII_LABEL = "[A-Za-z0-9][A-Za-z0-9-]*+(?<!-)"
-# The groups are not possessive: in Python 3.11.2, `(?:\.a++)*+` also consumes a dot that no `a` follows.
 ASCII_MAILBOX = rf"{_ASCII_ATOM}(?:\.{_ASCII_ATOM})*@(?=.{{1,255}}+\Z){_ASCII_LABEL}(?:\.{_ASCII_LABEL})*"
 """A regular expression for mailboxes that `parse_mailbox` returns unchanged: ASCII, no quotes, no brackets."""
 

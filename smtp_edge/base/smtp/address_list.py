@@ -4,8 +4,6 @@ The syntax is that of RFC 5322 section 3.4, read with tolerance: an address may 
 separated by semicolons, and a display name may contain an unquoted `@`. No text is refused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

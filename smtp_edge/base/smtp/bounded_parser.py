@@ -1,7 +1,5 @@
 """Parses untrusted mail with the `email` package, with limits that keep the time proportional to the mail's size."""
 
-from __future__ import annotations
-
 import email
 from contextlib import suppress
 from email.message import Message

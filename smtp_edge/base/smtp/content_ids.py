@@ -4,8 +4,6 @@ Some libraries use an image's file name as its id. The field has no encoding tha
 whether they undo the percent escapes of a link. So both ends get a new id that needs no escapes anywhere.
 """
 
-from __future__ import annotations
-
 import hashlib
 import html
 import re

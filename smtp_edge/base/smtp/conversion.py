@@ -15,8 +15,6 @@ Time is linear in the size of the message. That can still be seconds, so convert
 pieces (see `views`), which lets the event loop run meanwhile. `convert_body` needs no more memory than a few pieces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import deque

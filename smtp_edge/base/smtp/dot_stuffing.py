@@ -3,8 +3,6 @@
 A line begins after CRLF and at the very start of mail data, also where a CRLF is cut in two by chunks.
 """
 
-from __future__ import annotations
-
 DOT = b"."
 """Searched for first, because Base64 has none, and one byte is found ten times faster than three."""
 DOT_LINE = b"\r\n."

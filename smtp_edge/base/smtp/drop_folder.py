@@ -11,8 +11,6 @@ is complete when its mode changes from 0600 to 0640. The envelope repeats the fi
 user that somebody links or moves into the folder is never taken for mail.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -129,7 +127,7 @@ def parse_envelope(line: bytes, name: str) -> LocalEnvelope:
         has_right_types = isinstance(fields["recipients"], list) and all(type(text) is str for text in texts)
         if fields["name"] == name and has_right_types:
             return envelope._replace(recipients=tuple(envelope.recipients))
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         pass
     raise NotMail("the file does not begin with its envelope")
 

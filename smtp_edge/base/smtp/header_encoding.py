@@ -16,8 +16,6 @@ these fields come from strangers. For the same reason closing quotes and bracket
 a pattern that cannot fail does not backtrack.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import codecs
@@ -348,7 +346,7 @@ def _decode_words(value: bytes) -> bytes:
         try:
             content = binascii.a2b_qp(text, header=True) if encoding in "qQ" else binascii.a2b_base64(f"{text}==")
             pieces.append(decode_strictly(content, label.partition("*")[0]).encode())
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             return value
         if not is_between_words:
             pieces.append(after.encode("utf-8", "surrogateescape"))

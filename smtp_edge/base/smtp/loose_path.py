@@ -8,8 +8,6 @@ Comments are ignored, and so are commas, semicolons and a stray ">" at the end. 
 refused. The address is only rewritten here: `parse_mailbox` then checks it like any other.
 """
 
-from __future__ import annotations
-
 import re
 
 from smtp_edge.base.smtp.address import SyntaxFault, quote_local

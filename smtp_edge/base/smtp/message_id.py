@@ -1,7 +1,5 @@
 """Finds the Message-ID of a message, by which operators search for it."""
 
-from __future__ import annotations
-
 import re
 
 MESSAGE_ID_BYTES_MAX = 1000

@@ -8,8 +8,6 @@ nothing, and unlike the `email` package it takes linear time on any input. Inval
     both a plain and an extended parameter    has the plain value
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

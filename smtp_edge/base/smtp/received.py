@@ -1,7 +1,5 @@
 """Builds the Received trace field (RFC 5321 section 4.4, RFC 3848)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import datetime, tzinfo

@@ -4,8 +4,6 @@ A bounce usually has the empty sender, which nobody can answer (RFC 5321 section
 the bounce is sent from the address of its author, and a report on it can come back.
 """
 
-from __future__ import annotations
-
 import re
 
 _FIELD = re.compile(rb"\n(to|from)[ \t]*+:((?:[^\n]|\n[ \t])*+)")

@@ -1,7 +1,5 @@
 """Parses standard bounces (RFC 3464) and complaints (RFC 5965). Anybody can send one, so nothing here is trusted."""
 
-from __future__ import annotations
-
 import email.message
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A file of the `archive` sink has it, and so has the output of `queue cat`. Whoev
 stranger. The field can only take rights away, so nobody gains by forging it.
 """
 
-from __future__ import annotations
-
 from smtp_edge.config.provider_fields import ANY_PROVIDER
 
 MARK = b"X-smtpmesh-Stranger: yes\r\n"

@@ -3,8 +3,6 @@
 Bodies are handled in pieces (see `views`).
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re

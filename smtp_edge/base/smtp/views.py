@@ -4,8 +4,6 @@ Content is handled in pieces. A call into C keeps Python's global lock until it 
 body would stall the event loop even from another thread.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from dataclasses import dataclass

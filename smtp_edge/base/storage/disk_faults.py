@@ -23,8 +23,6 @@ at all. While the disk is suspect nothing is committed: the log is first copied 
 
 Not covered: another program that reads the database during a checkpoint whose sync fails."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 

@@ -1,7 +1,5 @@
 """Errors of a message store, and the faults of its disk or database that cause them."""
 
-from __future__ import annotations
-
 import enum
 import re
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ entry without its file cannot result from a crash.
 `write` is synchronous: it fills the page cache in microseconds, less than a thread would cost. What may wait for the
 disk, or takes longer the larger the message is, runs in a thread (`run_in_disk_thread`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -246,7 +244,7 @@ def read_blocking(data: MailData, start: int = 0) -> Iterator[bytes]:
         yield from split_pieces(view[start:], COPY_BYTES)
 
 
-async def read_stored(data: MailData, chunk_bytes: int, start: int = 0) -> AsyncGenerator[bytes, None]:
+async def read_stored(data: MailData, chunk_bytes: int, start: int = 0) -> AsyncGenerator[bytes]:
     """Yield mail data from the offset `start` in chunks, from memory or its file, and let other tasks run in between.
 
     Raises MailDataLost if the file is unreadable or has the wrong size. That may happen after the last chunk, so do not

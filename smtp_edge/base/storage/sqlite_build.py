@@ -1,7 +1,5 @@
 """Tells what the SQLite of this Python can do."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import cache

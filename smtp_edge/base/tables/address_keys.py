@@ -1,7 +1,5 @@
 """Lists the keys under which a table may have a whole mail address."""
 
-from __future__ import annotations
-
 from router.addresses import list_spellings, split_address, unquote
 from smtp_edge.base.smtp.address import quote_local
 

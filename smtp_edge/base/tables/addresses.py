@@ -8,8 +8,6 @@ The keys for `ann+news@example.org` are tried in the order of canonical(5) and v
     @example.org
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

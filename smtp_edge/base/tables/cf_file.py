@@ -8,8 +8,6 @@ a result, and the capitals and digits for those of the key (ldap_table(5), pgsql
 An error names the line but never shows the value, which may be a password.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """`cidr:` tables, which map IP addresses to values by the first network that contains them (cidr_table(5))."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address

@@ -1,7 +1,5 @@
 """What LDAP and SQL tables share: the settings for keys and results, and the connections to their servers."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

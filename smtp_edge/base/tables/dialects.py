@@ -10,8 +10,6 @@ The dialects look alike, but give other meanings to the same text:
     a{e}      an error                             that text                  `a` with any number of typing errors
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

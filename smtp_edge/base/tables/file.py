@@ -3,19 +3,15 @@
 A look-up in a file that has changed waits until the file has been read. The one exception is `accept_early`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Hashable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.tables.shared import SharedTable, share_table
 from smtp_edge.config.tables import TableError
-
-T = TypeVar("T")
 
 LARGE_BYTES = 512 * 1024
 """The size from which a file counts as large. Such a list has some 25,000 lines, and takes 0.2 s to read."""
@@ -33,7 +29,7 @@ class _EarlyAnswer:
 _EARLY: ContextVar[_EarlyAnswer | None] = ContextVar("early_answer", default=None)
 
 
-class TableFile(Watched[T]):
+class TableFile[T](Watched[T]):
     """One user's view of a shared table, whose value `build` makes of the shared content."""
 
     def __init__(self, table: SharedTable[Any], build: Callable[[Any], T], kind: str) -> None:
@@ -67,7 +63,7 @@ class TableFile(Watched[T]):
         return value
 
 
-def watch_table(
+def watch_table[T](
     owner: FileOwner,
     path: str,
     parse: Callable[..., Any],
@@ -86,7 +82,7 @@ def watch_table(
     return watched
 
 
-async def accept_early(owner: FileOwner, ask: Callable[[], Awaitable[T]], accepting: T) -> T:
+async def accept_early[T](owner: FileOwner, ask: Callable[[], Awaitable[T]], accepting: T) -> T:
     """Return the answer of `ask`. While a large file of `owner` is being read, its previous content may answer.
 
     That answer stands only if it is `accepting`. Otherwise `ask` is called again, and waits for the new content.

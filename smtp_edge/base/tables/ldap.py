@@ -1,7 +1,5 @@
 """`ldap:` tables, through the ldap3 library (ldap_table(5)). Keys are escaped as RFC 4514 and RFC 4515 demand."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ never counts as "not found". The module for a type of table is imported only whe
 The manual is `docs/tables.md`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

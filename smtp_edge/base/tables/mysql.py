@@ -1,7 +1,5 @@
 """`mysql:` tables, through PyMySQL (mysql_table(5))."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -15,8 +15,6 @@ The parts of many rules, such as `^subject:`, are then the same, and RE2 need no
 match. An expression with any other construct has no wider form, and must be tried for every key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from functools import lru_cache

@@ -8,8 +8,6 @@ for `QUICK_S`. It then starts again in a thread for `MEDIUM_S`, and at last in a
 Postfix, patterns are matched against bytes, so only ASCII letters have a case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -147,7 +145,7 @@ class RegexpTable(TextTable[RegexpRules]):
             with contextlib.suppress(TimeoutError):
                 return await asyncio.wrap_future(self._medium.submit(rules.get_each, keys, MEDIUM_S))
             return await asyncio.wrap_future(self._slow.submit(rules.get_each, keys, SLOW_S))
-        except (TimeoutError, MemoryError):
+        except TimeoutError, MemoryError:
             raise LookupFailed(f"the patterns need more than {SLOW_S:g} s, or too much memory") from None
 
 

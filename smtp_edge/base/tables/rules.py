@@ -1,15 +1,10 @@
 """The structure that `cidr:`, `regexp:` and `pcre:` tables share: rules in order, within nested `if` and `endif`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from smtp_edge.config.tables import Skip, split_postfix_lines
-
-P = TypeVar("P")
 
 NESTING_MAX = 1000
 """Most `if` blocks within each other."""
@@ -21,7 +16,7 @@ class InvalidPattern(ValueError):
 
 
 @dataclass(slots=True)
-class Rule(Generic[P]):
+class Rule[P]:
     """A line of a table with a pattern and a value, or an `if` with a pattern alone."""
 
     pattern: P
@@ -29,7 +24,7 @@ class Rule(Generic[P]):
     """For an `if`, the position of the first rule after its `endif`. None for any other rule."""
 
 
-def parse_rules(text: str, parse: Callable[[str, bool], P], skip: Skip) -> list[Rule[P]]:
+def parse_rules[P](text: str, parse: Callable[[str, bool], P], skip: Skip) -> list[Rule[P]]:
     """Parse the rules of a table. As in Postfix, an `if` without `endif` lasts to the end. Raises TableError.
 
     `parse` gets the text of a rule, and True if it follows `if`. It raises ValueError for a mistake. A wrong
@@ -60,7 +55,7 @@ def parse_rules(text: str, parse: Callable[[str, bool], P], skip: Skip) -> list[
     return rules
 
 
-def find_conditions(rules: Sequence[Rule[P]]) -> dict[int, tuple[int, ...]]:
+def find_conditions[P](rules: Sequence[Rule[P]]) -> dict[int, tuple[int, ...]]:
     """Return, by the position of each rule with a value, the positions of the `if` around it, the outermost first."""
     conditions = {}
     around: tuple[int, ...] = ()
@@ -74,7 +69,7 @@ def find_conditions(rules: Sequence[Rule[P]]) -> dict[int, tuple[int, ...]]:
     return conditions
 
 
-def apply_rules(rules: Sequence[Rule[P]], match: Callable[[P], str | None]) -> str | None:
+def apply_rules[P](rules: Sequence[Rule[P]], match: Callable[[P], str | None]) -> str | None:
     """Return the value of the first rule that matches, or None. `match` returns a pattern's value if it matches."""
     position = 0
     while position < len(rules):

@@ -4,16 +4,11 @@ A client chooses the key, so a failure proves nothing about the server. The serv
 last key that worked. `smtp_edge.base.runtime.outside_server` makes that test, and avoids a server that hangs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Generic, TypeVar
 
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
 from smtp_edge.base.tables.table import LookupFailed
-
-T = TypeVar("T")
 
 SERVER_TIMEOUT_S = 4
 """How long a server may be silent, and how long it may take if there is another to try."""
@@ -23,7 +18,7 @@ PLAIN_KEY = "postmaster@a.b.c.d.e.f.g.example.invalid"
 """The key that tests a server until one has worked. It has all the parts that a query can need."""
 
 
-class Servers(Generic[T]):
+class Servers[T]:
     """Servers with the same content. `ask` gets a server, its position in `names` and a key, and raises OSError."""
 
     def __init__(self, names: Sequence[str], ask: Callable[[OutsideServer, int, str], Awaitable[T]]) -> None:

@@ -5,20 +5,16 @@ what they get. Sinks open tables by their names alone, so the copies are registe
 freed with its last user.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import threading
 from collections.abc import Callable, Hashable, Iterator
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from smtp_edge.base.runtime.watched_files import read_file_version
 from smtp_edge.config.tables import TableError, parse_table, read_table, skip_nothing
-
-T = TypeVar("T")
 
 LINES_NAMED_MAX = 10
 """Most lines of one file that a warning names."""
@@ -28,7 +24,7 @@ _KEPT: dict[object, set[SharedTable[Any]]] = {}
 _LOCK = threading.Lock()
 
 
-class SharedTable(Generic[T]):
+class SharedTable[T]:
     """A file with one way of parsing it. Get one from `share_table`."""
 
     def __init__(self, path: Path, parse: Callable[[str], T], *, is_exact: bool, is_strict: bool) -> None:
@@ -73,7 +69,7 @@ class SharedTable(Generic[T]):
             return str(error)
 
 
-def share_table(
+def share_table[T](
     path: Path, parse: Callable[..., T], *settings: Hashable, is_exact: bool = False, is_strict: bool = False
 ) -> SharedTable[T]:
     """Return the table that `parse(text, *settings)` makes of a file, which equal arguments share. Nothing is read yet.

@@ -1,7 +1,5 @@
 """Clients of table servers such as postsrsd: `tcp:` (tcp_table(5)) and `socketmap:` (socketmap_table(5))."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from urllib.parse import quote, unquote
@@ -41,7 +39,7 @@ class _SocketTable(LookupTable):
             reader, writer = await server.open_stream(place.path or (place.host, place.port), REPLY_BYTES_MAX)
             try:
                 return await self._ask(key.encode("utf-8", "surrogateescape"), reader, writer)
-            except (EOFError, asyncio.LimitOverrunError):
+            except EOFError, asyncio.LimitOverrunError:
                 raise ServerOut("the server's reply is cut off or too long") from None
             finally:
                 writer.transport.abort()

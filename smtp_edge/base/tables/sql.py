@@ -4,8 +4,6 @@ Postfix escapes a key and writes it into the query. Here each string of the quer
 `'%u@%d'`, becomes a parameter of the statement, so that no key can change the query.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import sqlite3

@@ -1,7 +1,5 @@
 """The interface that every type of table implements."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 

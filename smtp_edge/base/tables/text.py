@@ -5,12 +5,10 @@ only at the start of a line. A line that postmap would skip with a warning is sk
 the file has no other lines or the table is written in its name.
 """
 
-from __future__ import annotations
-
 import pwd
 import re
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from router.addresses import fold_text
 from smtp_edge.base.runtime.outside_server import OutsideServer
@@ -45,10 +43,7 @@ class Content(Protocol):
         ...
 
 
-C = TypeVar("C", bound=Content)
-
-
-def parse_skipping(parse: Callable[[str, Skip], C], text: str) -> tuple[C, list[TableError]]:
+def parse_skipping[C: Content](parse: Callable[[str, Skip], C], text: str) -> tuple[C, list[TableError]]:
     """Parse the text of a file, and return its content with an error for each skipped line. Raises TableError.
 
     A file in which every line is skipped is refused, and so is one with more than `SKIPPED_MAX` such lines. It probably
@@ -67,14 +62,14 @@ def parse_skipping(parse: Callable[[str, Skip], C], text: str) -> tuple[C, list[
     return content, skipped
 
 
-def _parse_file(text: str, parse: Callable[[str, str, Skip], C], form: str) -> tuple[C, str]:
+def _parse_file[C: Content](text: str, parse: Callable[[str, str, Skip], C], form: str) -> tuple[C, str]:
     """Return the content of a file, and a description of the lines that are skipped, if any. Raises TableError."""
     content, skipped = parse_skipping(lambda text, skip: parse(text, form, skip), text)
     count = "1 line is" if len(skipped) == 1 else f"{len(skipped)} lines are"
     return content, f"{count} skipped: {'; '.join(map(str, skipped[:LINES_NAMED_MAX]))}" if skipped else ""
 
 
-class TextTable(LookupTable, Generic[C]):
+class TextTable[C: Content](LookupTable):
     """A table that `parse` builds from a file, or from the `{ {line}, {line} }` in its name, and from its type."""
 
     def __init__(self, name: TableName, parse: Callable[[str, str, Skip], C], *, takes_partial_keys: bool) -> None:
@@ -177,5 +172,5 @@ class AccountTable(LookupTable):
     async def _ask(self, server: OutsideServer, _position: int, key: str) -> str | None:
         try:
             return ":".join(map(str, await server.in_thread(pwd.getpwnam, key.lower())))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None

@@ -1,7 +1,5 @@
 """Says in words what follows from a refusal, by the rules of the router, for the `reply` command."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

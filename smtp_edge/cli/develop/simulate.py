@@ -1,7 +1,5 @@
 """The `simulate` command, which runs a cluster in virtual time and makes parts of it fail."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import warnings

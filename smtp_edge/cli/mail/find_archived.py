@@ -1,7 +1,5 @@
 """The output of `find --archive`: for each delivered message, its file in this node's archive and its recipients."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

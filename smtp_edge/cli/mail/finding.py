@@ -1,7 +1,5 @@
 """What `find`, `why` and `report` share: the choice of a message, times, and gaps in the history."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Turns the input of `sendmail` into a well-formed message, and finds the recipients in its header."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -3,8 +3,6 @@
 The caller is a local program, so all its recipients are accepted, and lines may end in LF alone.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys
@@ -106,7 +104,7 @@ class LocalSession:
                 self._recipients.append(check_address(written, self._domain))
             else:
                 self._sender = written and check_address(written, self._domain)
-        except (Failure, SyntaxFault):
+        except Failure, SyntaxFault:
             return "501 5.1.3 bad address syntax"
         return OK
 

@@ -1,13 +1,10 @@
 """Implements `queue export`, `queue import`, `queue repair` and `queue schema`, which need no running node."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 import click
 from msgspec.structs import replace
@@ -27,8 +24,6 @@ from smtp_edge.core.queue.sqlite.repair import check, repair
 from smtp_edge.features.copies.record import load_record
 from smtp_edge.node.stores import create_store
 from smtp_edge.setup.new_node.file_owner import for_owner_of
-
-T = TypeVar("T")
 
 
 def export_queue(config: Path, worker: int, file: Path) -> None:
@@ -52,7 +47,7 @@ def import_queue(config: Path, worker: int, file: Path) -> None:
     click.echo(f"{count_of(added, 'message')} imported{f'; {known} were already in the queue' if known else ''}")
 
 
-def _run(config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]]) -> T:
+def _run[T](config: Path, number: int, work: Callable[[DatabaseStore], Awaitable[T]]) -> T:
     """Open the queue of worker `number`, call `work` with it, and return the result. Exit with 1 on an error.
 
     The node reclassifies the stored mail by its routes at the next start.

@@ -3,8 +3,6 @@
 Monitoring scripts read these formats. The queue is that of all the node's workers, and the drop folder of `sendmail`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Does the work of `queue cat`: finds the node at which a message waits, and copies the message from there."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The `report` command, which sums up a day of the whole cluster's mail."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator

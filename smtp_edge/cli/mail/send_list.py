@@ -1,7 +1,5 @@
 """The work of `send --list`: checks all lines of a list from `find --archive`, and then sends their messages."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

@@ -4,8 +4,6 @@ Exports quote the replies of servers, which name further addresses. So an addres
 named for it. A file without such a name may have only one address on each line.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import itertools

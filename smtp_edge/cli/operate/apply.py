@@ -1,7 +1,5 @@
 """The `apply` command, which gives this node's shared files to all nodes. `smtp_edge.setup.apply` has the steps."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import sys

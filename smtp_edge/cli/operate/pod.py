@@ -1,7 +1,5 @@
 """The `pod` commands, which the containers of the Helm chart run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time
@@ -184,6 +182,6 @@ def _outlast_removed_pods(name: str, config: Path, *, deadline: float) -> None:
                 return
         except KubernetesError:
             return
-        except (UnreachableError, CallError):  # a busy node may miss a call
+        except UnreachableError, CallError:  # a busy node may miss a call
             pass
         time.sleep(DRAIN_CHECK_S)

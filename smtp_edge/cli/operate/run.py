@@ -1,7 +1,5 @@
 """The commands `run`, which starts a node with its worker processes, and `demo`, which runs a small local cluster."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The option `--canary` of `smtpmesh init`, with its questions."""
 
-from __future__ import annotations
-
 import click
 
 from smtp_edge.cli.setup.password_prompt import ask_password

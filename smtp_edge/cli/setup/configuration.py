@@ -1,7 +1,5 @@
 """The `check-config` and `hash-password` commands, which help to prepare a configuration."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """The `dkim` commands, which set up the signing of mail and check its DNS records."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The manual is small, so each search builds its own index in memory.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterable

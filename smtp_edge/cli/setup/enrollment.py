@@ -4,8 +4,6 @@
 on the new machine.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

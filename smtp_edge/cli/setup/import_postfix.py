@@ -1,7 +1,5 @@
 """The `import postfix` command, which creates the configuration of a node from that of Postfix."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The option `--notify` of `smtpmesh init`. Its messages repeat no value, because that may be a secret URL."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

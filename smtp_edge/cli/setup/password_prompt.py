@@ -1,7 +1,5 @@
 """Asks for the password of another service."""
 
-from __future__ import annotations
-
 import click
 
 

@@ -1,7 +1,5 @@
 """The commands that need the key of the cluster's certificate authority, such as `init`, `renew` and `revoke`."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket
@@ -9,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -25,8 +23,6 @@ if TYPE_CHECKING:
     from smtp_edge.setup.new_node.new_configuration import ChosenProvider
     from smtp_edge.setup.new_node.node_plan import NodePlan
     from smtp_edge.setup.new_node.system_service import Owner
-
-T = TypeVar("T")
 
 
 @click.command()
@@ -357,7 +353,7 @@ def _plan_providers(
     return build_provider_exits(providers, logins, saves_spare=len(providers) > 1), passwords
 
 
-def _match_values(option: str, values: Sequence[T], names: Sequence[str]) -> dict[str, T]:
+def _match_values[T](option: str, values: Sequence[T], names: Sequence[str]) -> dict[str, T]:
     """Return the values of an option by provider. Raises UsageError unless there is none, or one for each name."""
     if len(values) not in (0, len(names)):
         raise click.UsageError(f"give {option} once for each provider that needs it: {', '.join(names) or 'none does'}")

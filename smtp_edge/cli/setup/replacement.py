@@ -1,7 +1,5 @@
 """The part of `smtpmesh invite --replace` that removes the old member once the new one has joined."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -21,7 +19,7 @@ def list_members(config: Path) -> list[pb.Node]:
     try:
         with open_client(config, None) as client:
             return list(client.ListNodes(pb.ListNodesRequest(brief=True)).nodes)
-    except (UnreachableError, CallError):
+    except UnreachableError, CallError:
         return []
 
 

@@ -1,7 +1,5 @@
 """The `user` commands, which manage the logins of clients in a users file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

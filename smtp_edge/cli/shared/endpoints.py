@@ -5,8 +5,6 @@ module reads only the few keys that locate the node, even from a file that is no
 matters because monitoring calls `smtpmesh health` often.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -1,10 +1,8 @@
 """Replaces node ids in the texts of an admin response with names, before the response is printed for people."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from smtp_edge.admin import messages as pb
 
@@ -13,12 +11,11 @@ if TYPE_CHECKING:
 
     from smtp_edge.admin.client.node_client import NodeClient
 
-M = TypeVar("M", bound="Message")
 
 _PEER = re.compile(r"peer:([0-9a-f]{32})")
 
 
-def name_peers(response: M, client: NodeClient) -> M:
+def name_peers[M: Message](response: M, client: NodeClient) -> M:
     """Change each `peer:NODE_ID` in a response to `peer:NAME`, and return it. `client` is asked for the names."""
     if _PEER.search(response.SerializeToString().decode("latin-1")):
         members = client.ListNodes(pb.ListNodesRequest(brief=True)).nodes

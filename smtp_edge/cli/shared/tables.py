@@ -1,7 +1,5 @@
 """Formats tables, amounts and lists of addresses for the output of commands."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Sequence

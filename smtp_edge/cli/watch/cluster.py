@@ -1,7 +1,5 @@
 """The commands that show the cluster's nodes and events (`nodes`, `gossip stats`, `monitor`), and their tables."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The `notify` command, which tests the targets of `[notify]`."""
 
-from __future__ import annotations
-
 import sys
 
 import click

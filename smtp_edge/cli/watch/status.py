@@ -1,7 +1,5 @@
 """The `status` command, which shows the state of a node and can wait until the node is ready."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

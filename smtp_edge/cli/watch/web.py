@@ -1,7 +1,5 @@
 """The `web` command, which serves the cluster's console to a browser."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from pathlib import Path

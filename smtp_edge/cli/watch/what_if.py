@@ -1,7 +1,5 @@
 """The parameter types of `smtpmesh what-if`, and the tables that it prints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

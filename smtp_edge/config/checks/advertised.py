@@ -1,7 +1,5 @@
 """Checks that the routes and accounts of a node fit into what it tells the other nodes by gossip."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Checks the [[smart_host]] sections whose `protocol` is a provider's HTTP API."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Finds errors and doubtful settings in the [[listener]], [[auth]], [limits] and [[access]] sections."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import ip_network

@@ -1,7 +1,5 @@
 """Checks the [[oauth]] sections."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Warns of smart hosts whose settings do not suit their provider."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from smtp_edge.config.presets import find_provider

@@ -1,7 +1,5 @@
 """Checks which mail the [[route]] sections match: routes that never apply or loop, and accounts others can choose."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Checks the keys that divide a route's mail among its smart hosts: `share` and `overflow_after_s`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from router.class_ids import MX_VIA

@@ -4,8 +4,6 @@ Each worker has its own ports for gossip, mail between nodes, metrics and (over 
 the configured port + K - 1.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Defines and checks the `[canary]` section of node.toml, which makes the cluster test that smart hosts deliver."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The section [console], which only `smtpmesh web --service` uses."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

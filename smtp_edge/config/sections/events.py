@@ -3,8 +3,6 @@
 Events wait in the queue like mail. The section therefore stands for a sink, a smart host and a route (`EVENTS_CLASS`).
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal, get_args
 

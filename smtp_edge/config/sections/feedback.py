@@ -1,7 +1,5 @@
 """Defines and checks the sections `[feedback]` and `[[feedback_webhook]]` of node.toml (docs/feedback.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated, Literal

@@ -7,11 +7,9 @@ The defaults of the fields are made for strangers, whose servers retry. A client
 without a queue, so `OWN_DEFAULTS` replaces some of them. A key that the file sets applies to both kinds of client.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, field
 from msgspec.structs import replace
@@ -52,10 +50,9 @@ OWN_DEFAULTS: dict[str, Any] = {
 """The defaults for own clients, which are those that may relay, of keys in [[listener]] and [limits]."""
 STRANGERS_KEYS = frozenset({*OWN_DEFAULTS, "connections_max", "handshakes_max", "buffer_bytes_max"})
 """The keys that turn own clients away only if the file sets them."""
-E = TypeVar("E", bound=Explicit)
 
 
-def apply_own_defaults(section: E) -> E:
+def apply_own_defaults[E: Explicit](section: E) -> E:
     """Return a listener's settings or limits as they apply to own clients."""
     unset = OWN_DEFAULTS.keys() & set(section.__struct_fields__) - section.given
     return replace(section, **{name: OWN_DEFAULTS[name] for name in unset})

@@ -1,7 +1,5 @@
 """Defines and checks the `[notify]` section of node.toml, which names who is told of warnings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path

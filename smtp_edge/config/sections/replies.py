@@ -1,7 +1,5 @@
 """Defines the `[[reply]]` sections of node.toml, which tell the node what a provider's replies are about."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """Defines the `[[sender_limit]]` sections of node.toml, which limit what each sender may send through the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Defines the `[[site]]` sections of node.toml, which name receivers by their MX hosts and limit the mail for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Annotated

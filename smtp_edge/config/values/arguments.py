@@ -4,10 +4,9 @@ The parser and its messages are those of `section`. A setting without an annotat
 express or that cannot be evaluated, takes any value.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
+from annotationlib import Format
 from collections import abc
 from pathlib import Path
 from types import NoneType, SimpleNamespace, UnionType
@@ -20,10 +19,15 @@ _LISTS = (list, tuple, set, frozenset, abc.Sequence, abc.Collection, abc.Iterabl
 _TABLES = (dict, abc.Mapping)
 
 
+def read_signature(kind: type) -> inspect.Signature:
+    """Return the signature of a constructor, whose annotations may use names that only a type checker imports."""
+    return inspect.signature(kind, annotation_format=Format.FORWARDREF)
+
+
 def parse_arguments(kind: type, given: abc.Mapping[str, Any]) -> tuple[dict[str, Any], list[Problem]]:
     """Return the settings converted to the annotated types, and all mistakes. Use no value that has a mistake."""
     parser = _ArgumentParser({})
-    parameters = inspect.signature(kind).parameters.values()
+    parameters = read_signature(kind).parameters.values()
     named = {item.name: item for item in parameters if item.kind not in (item.VAR_POSITIONAL, item.VAR_KEYWORD)}
     takes_others = any(item.kind is item.VAR_KEYWORD for item in parameters)
     arguments = dict(given)
@@ -38,7 +42,7 @@ def parse_arguments(kind: type, given: abc.Mapping[str, Any]) -> tuple[dict[str,
 
 def keep_written(factory: type, given: dict[str, Any], parsed: dict[str, Any]) -> dict[str, Any]:
     """Return the settings as written, except for text where the default or the annotation is a number or a bool."""
-    defaults = {name: parameter.default for name, parameter in inspect.signature(factory).parameters.items()}
+    defaults = {name: parameter.default for name, parameter in read_signature(factory).parameters.items()}
     texts = (name for name, value in given.items() if isinstance(value, str) and value)
     numbers = {name: parsed[name] for name in texts if isinstance(parsed[name], int | float)}
     return {name: convert_like(defaults.get(name), value) for name, value in (given | numbers).items()}

@@ -1,7 +1,5 @@
 """Detects passwords in database URLs, which would otherwise appear in error messages, logs and stored files."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

@@ -5,8 +5,6 @@
 This module imports little, so that commands that need only an address start quickly.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address

@@ -1,7 +1,5 @@
 """Says how to get an optional library, for the messages of features whose extra is not installed."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 

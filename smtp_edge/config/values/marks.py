@@ -5,8 +5,6 @@
 Code that treats such keys alike gets their names from `section.list_marked`.
 """
 
-from __future__ import annotations
-
 import enum
 
 

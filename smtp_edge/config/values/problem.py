@@ -1,7 +1,5 @@
 """Describes an error in a configuration: the key, what is wrong with it, and how to correct it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field

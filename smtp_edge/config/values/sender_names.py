@@ -7,8 +7,6 @@ Case and `+tags` are ignored, in logins too. People may leave the prefix out. Si
 a domain, such a name then stands for both. Stops and selections of queued mail read pasted text with `read_pasted`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The syntax is that of main.cf (Postfix's DATABASE_README). `smtp_edge.base.tables` opens the tables.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The types of configuration values, such as names, networks, domains and patterns, with their parsers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

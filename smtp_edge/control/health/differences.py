@@ -4,8 +4,6 @@ Nodes with a shared file are compared by that file and the files that it names, 
 no difference. A node with a single file is compared by the settings in effect. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -5,8 +5,6 @@ fault gives the same replies. If the host takes other mail meanwhile, nobody has
 The same holds for mail that a working host defers because of its recipient, such as a full mailbox.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Defines the facts about one node from which `judge.py` makes its findings. They are plain values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Describes the sinks that report faults, or that keep failing before the 250, when their mail is in no queue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from smtp_edge.base.monitoring.causes import CRITICAL, NOTE, WARNING, Cause

@@ -11,8 +11,6 @@ messages to different addresses were all refused. A message counts only if nothi
 was received, because the typos of a mailing can bounce together, long after its other mail has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex

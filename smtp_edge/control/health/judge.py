@@ -8,8 +8,6 @@ A used-up quota is no way out. Where nothing else stops a route it is only a war
 a large mailing is sent. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The router forgets a host's refusals whenever the host accepts a message, so it 
 third. These counts are only for people, and change no route. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator

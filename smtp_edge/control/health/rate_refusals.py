@@ -5,8 +5,6 @@ a pause that no mail tests, as between the messages of a quiet site. This record
 route. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import NamedTuple

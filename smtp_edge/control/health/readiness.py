@@ -4,8 +4,6 @@ A node that lacks its database or a required keeper still relays what the next h
 themselves unready for a fault that they share, the balancer would turn every client away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossip.linkstate import NodeInfo, Snapshot

@@ -5,8 +5,6 @@ and domains, streaks that suspend nothing, refusals that no mail has tested sinc
 explain a streak of unknown replies.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from operator import attrgetter

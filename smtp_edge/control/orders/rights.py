@@ -1,7 +1,5 @@
 """Decides who may give orders to a node, whichever service or journal brings them, and who may read mail. No I/O."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from typing import assert_never

@@ -5,8 +5,6 @@ order to one node has that node's name in its kind. Of the two, the one with the
 order too, so that a node which was away cannot bring back what it has ended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A node takes from the database only what it would take from the writer itself. W
 a node that is not obeyed would replace one that is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

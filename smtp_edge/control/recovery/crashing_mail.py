@@ -6,8 +6,6 @@ such ends are counted in a file. From `CRASHES_MAX` on, the dispatcher holds the
 queue, because nodes that take over each other's mail would otherwise pass the message around forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from pathlib import Path
@@ -125,5 +123,5 @@ class CrashingMail:
 def _load(path: Path) -> dict[str, int]:
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, int])
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return {}

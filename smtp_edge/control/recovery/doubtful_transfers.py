@@ -4,8 +4,6 @@ This node asks the node that took over the dead node's queue whether the message
 not sent again, since that node will deliver it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import datetime

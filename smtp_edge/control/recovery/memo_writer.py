@@ -3,8 +3,6 @@
 After a restore from a backup, the summary shows which messages were delivered since (see `sql.queue_memo`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -15,8 +15,6 @@ A node with second copies asks the other nodes anyway before it sends older mail
 that could not be reached at the start, and sorts its mail by them (`LateMemos`).
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Sequence

@@ -1,7 +1,5 @@
 """Keeps a copy of the journal in the queue's shared database, so that it survives the loss of all data folders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Decides whether mail waits until a node has the newer facts of the others. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 WAIT_MAX_S = 29.0

@@ -7,8 +7,6 @@ Each stored fact gets a position, by which other nodes ask for what is new. Posi
 records the ranges that it has given out. A reader whose position is from another file, as after a restore, starts over.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import contextlib
@@ -17,15 +15,13 @@ import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import ClassVar, NamedTuple, TypeVar
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
 from gossip.durable_file import replace_file
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
-
-T = TypeVar("T")
 
 PAGE_COUNT = 1000
 """The most facts that are read at once. The event loop needs a few milliseconds for them."""
@@ -225,7 +221,7 @@ class Journal(abc.ABC):
             self._news.set()
             self._news = asyncio.Event()
 
-    async def _run(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _run[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` with the connection in the journal's thread. A damaged file is set aside, and replaced."""
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, self._call, work, arguments)
@@ -245,7 +241,7 @@ class Journal(abc.ABC):
 
     # -- in the journal's thread ---------------------------------------------------------------------------------------
 
-    def _call(self, work: Callable[..., T], arguments: Sequence[object]) -> T:
+    def _call[T](self, work: Callable[..., T], arguments: Sequence[object]) -> T:
         try:
             if self._connection is not None and self._stamps != self._read_stamps():
                 self._reopen()
@@ -335,7 +331,7 @@ def encode_body(body: msgspec.Struct) -> str:
     return msgspec.json.encode(body).decode()
 
 
-def decode_body(fact: Fact, kind: type[T]) -> T | None:
+def decode_body[T](fact: Fact, kind: type[T]) -> T | None:
     """Return the body of a fact, or None if it is withdrawn or unreadable."""
     try:
         return msgspec.json.decode(fact.body, type=kind)

@@ -5,8 +5,6 @@ fact spreads as a record of gossip does, also if its author is gone. It does not
 are repeated as a whole, and must have no addresses.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import math

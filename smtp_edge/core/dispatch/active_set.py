@@ -1,7 +1,5 @@
 """Counts the deliveries that are in memory, and decides whether more may be loaded. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from router.priority import Priority

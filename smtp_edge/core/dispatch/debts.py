@@ -5,8 +5,6 @@ are served in the order of their debts (start-time fair queueing, Goyal, Vin and
 all turns cost 1, and a debt delays nobody who has the host alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 CONTENDERS_MAX = 10_000

@@ -1,7 +1,5 @@
 """Loads mail that is due for an attempt from the store into memory, as far as there is space."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ Deliveries that need the same thing share a line. If its first delivery cannot l
 scheduler asks only about that one. Mail that needs something else is in another line, and does not wait for it.
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import insort
 from collections import deque

@@ -9,8 +9,6 @@ The rest is stored with what the earlier parts have met: the hosts that have acc
 hung, and a verdict.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import replace

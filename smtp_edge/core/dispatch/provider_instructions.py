@@ -4,8 +4,6 @@ The fields of `smtp_edge.config.provider_fields` are removed from a copy for one
 is, because its other recipients may be at a mail store, where its signatures have to verify.
 """
 
-from __future__ import annotations
-
 import weakref
 
 from smtp_edge.base.smtp.stranger_mark import is_marked

@@ -1,7 +1,5 @@
 """Tells an operator where a delivery in memory is, and why it waits. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from router.decision import PEER

@@ -1,7 +1,5 @@
 """Connects what a delivery remembers of its refusals (`RefusalNote`) with replies and the router. It does no I/O."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from datetime import datetime

@@ -19,8 +19,6 @@ really a node of the cluster, the warning comes from that node, when its smart h
 filter that returns such a client's mail cannot be told from that case, so behind one, forged fields lead to a warning.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Collection

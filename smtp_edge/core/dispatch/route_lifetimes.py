@@ -5,8 +5,6 @@ such mail does harm when it is late. The routes in use decide, so a reload also 
 needs to pass on only the age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 

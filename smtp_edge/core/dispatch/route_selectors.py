@@ -5,8 +5,6 @@ conditions are tested once. The names of the routes that they select stay with t
 to other nodes (`Submission.selected`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from router.patterns import TEXTS, PatternSet

@@ -4,8 +4,6 @@ A line in memory knows that itself. The mail of a stalled line goes to disk and 
 is remembered here meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Keeps track of the dispatcher's asyncio tasks, so that shutdown can await or cancel them together."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Coroutine

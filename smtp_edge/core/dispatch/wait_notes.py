@@ -3,8 +3,6 @@
 The line of history stays in memory until the delivery's next state is stored, so it needs no commit of its own.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import datetime
 

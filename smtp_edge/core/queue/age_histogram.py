@@ -6,8 +6,6 @@
 Numbers only in the first columns are a burst, one row with a long tail is a destination that does not answer, and long
 tails in all rows are a node that cannot keep up."""
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_left
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ class, so that claiming and counting need not look at addresses. New routes may 
 each part then gets a transfer token of its own (`split_token`). This module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 

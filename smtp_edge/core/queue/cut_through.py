@@ -21,8 +21,6 @@ Mail from a peer passes only if it is certainly not a repeat of an earlier trans
 slow, the last node stores the message. The nodes before it wait `PEER_S` longer, so that only one disk is written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import math

@@ -5,8 +5,6 @@ endpoint has accepted. Storing, routing and settling an entry costs more than po
 entries that one commit adds, once it knows which of their outcomes count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Defines the table in which a store that outlives its machine keeps facts, such as orders, for all nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 

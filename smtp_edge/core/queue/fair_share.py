@@ -12,8 +12,6 @@ Mail that is known to wait in a slow line has the number of that line in the upp
 one line have a single share together, in which their senders still take turns.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The detail is stored as text, which operators see and other releases read. Each 
 and its reader here, and all other code uses its fields. A reader must go on understanding what is already stored.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 It also works out from a message's history which exit took it for a recipient. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ page covers was not observed. `admin.client.outages` merges the logs of all node
 times are seconds since 1970.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter, defaultdict

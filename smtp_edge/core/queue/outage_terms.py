@@ -1,7 +1,5 @@
 """Defines what the log of outages (`outage_log`) shares with the commands that read it."""
 
-from __future__ import annotations
-
 import enum
 
 FLAP_S = 300

@@ -1,16 +1,13 @@
 """The callbacks by which a node learns of takeovers, from a shared PostgreSQL database or from second copies."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeAlias
 
 from gossip.linkstate import NodeId
 from router.policy import PolicyRefusal
 from smtp_edge.base.monitoring.causes import Cause, Level
 from smtp_edge.core.queue.entry import Claim
 
-FindReceived: TypeAlias = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
+type FindReceived = Callable[[Mapping[str, int]], Awaitable[Mapping[str, str]]]
 """A function that looks up which of some relay-to-relay transfers have arrived, and where those messages are now.
 
 See `DatabaseStore.find_received`.

@@ -14,8 +14,6 @@ every match contains, with which SQL rules out most mail before the pattern itse
 `selection.py` is the stricter counterpart for commands that change mail.
 """
 
-from __future__ import annotations
-
 import enum
 import fnmatch
 import re

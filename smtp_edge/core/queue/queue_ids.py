@@ -9,8 +9,6 @@ A run is one start of a process on the queue.
 The digits are base 62 in ASCII order, so byte order is time order. Within a process every id is greater than the last,
 even when the clock stands still or goes back."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from datetime import UTC, datetime, timedelta

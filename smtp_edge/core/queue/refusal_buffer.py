@@ -3,8 +3,6 @@
 Clients decide how many refusals there are, so only a limited number is kept. The others are still logged and counted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import datetime
 

@@ -4,8 +4,6 @@ The pause grows with the age of the message, up to a maximum, so early retries d
 up to a quarter, so that mail deferred together is not retried together and nothing waits longer than configured.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

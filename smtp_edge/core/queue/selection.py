@@ -5,8 +5,6 @@ selects mail to either domain that is an hour old. A delivery is selected if one
 `Selection.where` narrows the search in SQL, and `Selection.matches` makes the exact decision.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -7,8 +7,6 @@ are kept, so that memory and storage have a bound whatever clients send. Entries
 The counts are made from events and not from the history of messages, because a busy node prunes that within hours.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ That column is still written, for searches. It is read only for a row that one o
 written. Nodes also pass the part in brackets to each other (XREFUSAL). No other module reads this text.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from datetime import datetime, timedelta

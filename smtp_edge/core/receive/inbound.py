@@ -11,8 +11,6 @@ new one (0.0.0.0 and 127.0.0.1 with the same port), it releases it during `prepa
 discarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,14 +4,12 @@ The content of the configured files is kept in memory, and replaced only by cont
 therefore never fails because a file is being rewritten.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip.limited_file import read_limited
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
@@ -21,8 +19,6 @@ from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.logins import Account
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError, read_password
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,14 +109,14 @@ class CredentialFiles:
     def _watch(self, key: tuple[object, ...], load: Callable[[], object], *paths: Path | None) -> None:
         try:
             watched = Watched(load, *paths)
-        except (OSError, TextFileError):  # it has broken since it was checked; each connection reports that
+        except OSError, TextFileError:  # it has broken since it was checked; each connection reports that
             return
         self._watched[key] = watched
         if key[0] is Login:  # it also depends on the configuration, whose edit may be undone at any time
             watched.retry_s = 0
         watched.on_change = lambda: self.on_change()
 
-    def find(self, read: Callable[..., T], *paths: Path | None) -> T:
+    def find[T](self, read: Callable[..., T], *paths: Path | None) -> T:
         """Return the result of `read(*paths)`, from memory if it is watched."""
         watched: Watched[T] | None = self._watched.get((read, *paths))
         return read(*paths) if watched is None else watched.value

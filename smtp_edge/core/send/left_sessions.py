@@ -5,8 +5,6 @@ is refused after five seconds would be tried again and again. No mail is sent in
 uses this module too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

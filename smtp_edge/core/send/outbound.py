@@ -1,7 +1,5 @@
 """Builds a node's SMTP client, DNS resolver and MTA-STS cache from the settings, and updates them on a reload."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

@@ -13,8 +13,6 @@ The steps of opening a session share one usual time, which is that of the slowes
 data, because pipelined commands are often answered together.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from statistics import median_low

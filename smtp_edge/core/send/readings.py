@@ -1,7 +1,5 @@
 """Adds to the result of a delivery attempt what each of its negative replies is about. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

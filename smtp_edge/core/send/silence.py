@@ -4,8 +4,6 @@ Transactions and streams are checked by the client's one timer, and get a `Silen
 that runs in a task, such as opening a session or a request to an API, has a `StepWatch` with a timer of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -7,8 +7,6 @@ again by the time that the new session is open. So any other reply than 452 is a
 carried less than an earlier one did before that reply. This module does no I/O, and the simulator's client uses it too.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

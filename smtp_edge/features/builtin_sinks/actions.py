@@ -3,8 +3,6 @@
 The text of an action may contain what a pattern has captured from the mail, so it is checked before each use.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ that address.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
@@ -17,7 +15,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 
@@ -36,8 +33,6 @@ LANES = 4
 """The number of threads that write archive files. A hanging disk blocks only these threads."""
 IDENTITY_BYTES = 8
 PARTIAL = ".partial"
-
-T = TypeVar("T")
 
 
 class Archive(Sink):
@@ -124,7 +119,7 @@ class Archive(Sink):
         name = f"{at:%H%M%S.%f}-{secrets.token_hex(IDENTITY_BYTES)}.eml"
         loop = asyncio.get_running_loop()
 
-        async def run(step: Callable[[], T]) -> T:
+        async def run[T](step: Callable[[], T]) -> T:
             return await loop.run_in_executor(lane, step)
 
         copy = ArchiveFile(folder, f"{at:%Y}/{at:%m}/{at:%d}", name)

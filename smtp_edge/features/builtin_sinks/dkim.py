@@ -8,8 +8,6 @@ A signature tells receivers that the From address is genuine, so the sink never 
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac
@@ -18,7 +16,7 @@ import time
 from collections.abc import AsyncIterable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -187,7 +185,7 @@ class DKIM(Sink):
 
 def parse_domains(given: object) -> tuple[str, ...]:
     """Return the setting `domain`, which is one name or a list, as names in DNS form. Raises ValueError."""
-    names = given if isinstance(given, list | tuple) and given else [given]
+    names: Sequence[Any] = given if isinstance(given, list | tuple) and given else [given]
     for name in names:
         if not (isinstance(name, str) and _NAME.fullmatch(canonical_domain(name))):
             raise ValueError(f"domain = {name!r} is not a valid DNS name")

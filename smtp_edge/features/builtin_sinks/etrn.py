@@ -10,8 +10,6 @@ searching the queue takes longer than `ANSWER_S`, the answer is 250 and the sear
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping, Sequence

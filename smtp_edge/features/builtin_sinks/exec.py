@@ -11,8 +11,6 @@ status code.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

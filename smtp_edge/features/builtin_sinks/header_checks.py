@@ -7,8 +7,6 @@ the body and break its signatures.
 Settings: docs/checks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterator, Sequence

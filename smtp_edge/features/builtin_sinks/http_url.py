@@ -1,7 +1,5 @@
 """Checks the `url` setting of the sinks that call an HTTP service."""
 
-from __future__ import annotations
-
 from yarl import URL
 
 from smtp_edge.config.values.endpoints import check_host, is_loopback

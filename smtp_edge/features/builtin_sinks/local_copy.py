@@ -3,8 +3,6 @@
 The envelope is recorded in header fields. Lines end with LF, except in BINARYMIME messages, which stay unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Sequence
 
 from smtp_edge.sinks.api import BodyType, Delivery, Recipient
@@ -13,7 +11,7 @@ WRITE_BYTES = 256 * 1024
 """The approximate number of bytes that are written to a file at once."""
 
 
-async def build_local_copy(delivery: Delivery, recipient: Recipient) -> AsyncGenerator[bytes, None]:
+async def build_local_copy(delivery: Delivery, recipient: Recipient) -> AsyncGenerator[bytes]:
     """Yield a recipient's copy in pieces of about `WRITE_BYTES`. Raises MailDataLost."""
     fields = f"Return-Path: <{delivery.envelope.sender}>\r\nDelivered-To: {recipient.address}\r\n"
     binary = delivery.envelope.body_type is BodyType.BINARY_MIME

@@ -7,8 +7,6 @@ not UTF-8.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

@@ -7,8 +7,6 @@ how a transaction ends.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import structlog

@@ -7,8 +7,6 @@
 If the mail store cannot answer, the recipient is accepted and the mail is queued. Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -14,8 +14,6 @@ address is not rewritten again.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

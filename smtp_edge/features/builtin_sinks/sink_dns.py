@@ -1,7 +1,5 @@
 """Gives a sink its DNS client, which asks the sink's own `dns_servers`, or else those of the node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from smtp_edge.base.dns.answer import BadName, Records

@@ -6,8 +6,6 @@ prevents duplicates. While the database is down, locked or slow, mail waits in t
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import math
@@ -260,7 +258,7 @@ def _open(url: str, password: Watched[str], timeout_s: float, connections_max: i
 
     try:
         parsed = make_url(url)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         parsed = None
     if parsed is None or parsed.drivername not in DRIVERS:
         raise ValueError(f"url must be one of: {', '.join(f'{name}://...' for name in DRIVERS)}")

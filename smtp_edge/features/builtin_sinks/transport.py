@@ -6,8 +6,6 @@ The keys for `ann+news@a.example.org` are that address, `ann@a.example.org`, `a.
 Settings: docs/tables.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

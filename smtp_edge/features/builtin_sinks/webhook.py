@@ -6,8 +6,6 @@ to send it. Redirects are not followed, and proxy settings in the environment ar
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

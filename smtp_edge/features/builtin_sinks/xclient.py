@@ -15,8 +15,6 @@ unless it gives LOGIN. XFORWARD applies until the end of the next transaction.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Makes the findings about canaries from the records of the smart hosts. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime

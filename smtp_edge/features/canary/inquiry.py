@@ -17,8 +17,6 @@ A node that is cut off may go on receiving canaries, and cannot be told from a d
 any node that may receive them is unreachable, and no verdict until each has been heard after the volley was overdue.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ Folders are read with EXAMINE, and selected for writing only to delete. Only UID
 EXPUNGE and CLOSE would also remove the messages that other clients have marked as deleted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -8,8 +8,6 @@ Replies, forwards and bounces quote that token. A message is counted as an arriv
 but it is deleted only if it also looks like the canary itself, because a mistake there would destroy somebody's mail.
 """
 
-from __future__ import annotations
-
 import email.errors
 import email.header
 import email.utils
@@ -97,7 +95,7 @@ def find_sighting(content: bytes, senders: Collection[str] = ()) -> Sighting | N
         message = parse_message(content[:READ_BYTES_MAX], PARTS_MAX)
         subject = _decode_subject(message)
         texts = list(_decode_parts(message))
-    except (ValueError, TypeError):  # a parameter cannot be decoded
+    except ValueError, TypeError:  # a parameter cannot be decoded
         return None
     match = next(filter(None, map(_TOKEN.search, [subject, *texts])), None)
     if match is None:

@@ -5,8 +5,6 @@ of mail. An outage whose canaries all arrive in the end was only a delay, and is
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace

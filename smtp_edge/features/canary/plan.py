@@ -1,7 +1,5 @@
 """Works out how many canaries a smart host may get, so that they use little of its quotas. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

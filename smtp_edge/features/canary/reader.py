@@ -1,7 +1,5 @@
 """Visits the canaries' IMAP mailbox at intervals, for as long as this node is the one that reads it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import datetime

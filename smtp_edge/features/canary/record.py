@@ -5,8 +5,6 @@ the nodes agree in whatever order the reports arrive, and the knowledge outlives
 host are numbered, and decisions compare these numbers instead of times, which come from different clocks.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection

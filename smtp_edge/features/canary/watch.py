@@ -3,8 +3,6 @@
 Each host has one `Inquiry` into loss and one into delay. They usually keep step, and so share their canaries.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from operator import attrgetter

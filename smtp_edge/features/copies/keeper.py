@@ -19,8 +19,6 @@ After a takeover, the heir has the witnesses record it, in case the heir is gone
     LAST_PAGE  only the end of the list is unrecorded  a batch is taken over: IDS; a witness records the end: NONE
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import re
@@ -30,7 +28,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import structlog
 
@@ -81,7 +79,6 @@ from smtp_edge.features.copies.takeover_log import TakeoverLogId
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 CHECK_S = 0.5
 """The time between two checks of the owners. A takeover begins up to this much later than `AWAY_S` allows."""
@@ -231,7 +228,7 @@ class _ReplicaFile:
             return False
         return [mark.start for mark in self.handshake.lineage] == [mark.start for mark in opening.lineage]
 
-    async def run(self, function: Callable[..., T], *values: Any) -> T:
+    async def run[T](self, function: Callable[..., T], *values: Any) -> T:
         """Call a blocking method of the `KeptQueue` in the thread that is reserved for it."""
         return await asyncio.get_running_loop().run_in_executor(self._thread, function, *values)
 
@@ -342,7 +339,7 @@ class Keeper:
 
     # -- calls of other nodes ------------------------------------------------------------------------------------------
 
-    async def receive_copies(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt, None]:
+    async def receive_copies(self, owner: NodeId, parts: AsyncIterator[pb.Part]) -> AsyncGenerator[pb.Receipt]:
         """Serve one session of `owner`: yield the pages of the takeover report, and then an ack for each batch.
 
         Raises RefusedError.

@@ -23,8 +23,6 @@ called on one thread at a time, and raise sqlite3.Error or OSError. Any thread m
 committed.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections import defaultdict

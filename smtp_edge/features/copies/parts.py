@@ -3,8 +3,6 @@
 A *part* is one frame of a session's stream. A *piece* is a chunk of one message's mail data within a part.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Iterable

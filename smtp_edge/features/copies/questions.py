@@ -25,8 +25,6 @@ The protocol is shared with other releases, so some of its names differ from tho
     Mark               a `LineagePosition`
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """A small file beside the queue that holds the queue's id, and lists the nodes that may have copies of its mail."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ member that later replies with another id abstains.
 The functions block. A failure of the disk only makes members abstain.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import uuid
@@ -52,7 +50,7 @@ def load_log_ids(directory: Path) -> dict[NodeId, str] | None:
         return msgspec.json.decode((directory / PEER_IDS_FILE).read_bytes(), type=dict[NodeId, str])
     except FileNotFoundError:
         return None
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
 
 

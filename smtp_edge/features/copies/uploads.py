@@ -9,8 +9,6 @@ Each batch has two budgets of `PART_BYTES`. The first goes to the messages that 
 turns to the oldest uploads and to those for which a client waits, so that neither kind can starve the other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Set
 from dataclasses import dataclass, field, replace
 

@@ -3,8 +3,6 @@
 The entries are stored in the same transaction as the outcome that they describe, like bounces.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

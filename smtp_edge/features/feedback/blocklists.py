@@ -8,8 +8,6 @@ A listed host is not tested, because most messages pass it anyway. It gets its m
 reports then still count, so that the first new ones list it again.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each reader follows its provider's document, which its docstring names. Provider
 reader skips what it does not know. It refuses only a request that cannot be of its format, as after a wrong setting.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -62,7 +60,7 @@ def parse_json(text: bytes | str) -> Json:
     """Parse a JSON document. Raises FormatError."""
     try:
         return Json(msgspec.json.decode(text))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise FormatError("the body is not JSON, or is nested too deeply") from None
 
 

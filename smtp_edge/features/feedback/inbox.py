@@ -10,8 +10,6 @@ its message, and the latest claim that has stood for `CLAIM_S` wins. A report th
 at one node or at several, counts for its address and for none of the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ SES and SendGrid need none, because their reports have the id from their 250. Po
 `X-PM-Metadata-NAME` (see its "Custom metadata FAQ"), and Mailgun returns only the Message-ID.
 """
 
-from __future__ import annotations
-
 import re
 
 from smtp_edge.config.sections.feedback import Format

@@ -10,8 +10,6 @@ The mail of a domain may leave from any node, so the nodes share three kinds of 
 A denial counts for the time at which its message left, however late its report is.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Defines `FeedbackReport`, into which all formats are read, and decides which message it is about. It does no I/O."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import re

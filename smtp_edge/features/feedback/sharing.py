@@ -1,7 +1,5 @@
 """Offers and calls the gRPC service by which the nodes share the journal of feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

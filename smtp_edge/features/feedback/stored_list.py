@@ -1,7 +1,5 @@
 """Reads and changes the stored suppression list for operators, and fills a replaced file again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 

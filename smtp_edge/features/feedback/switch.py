@@ -1,7 +1,5 @@
 """Starts and stops the feedback of a node as the section `[feedback]` comes and goes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gossip.transport.local_member import Gossip

@@ -1,7 +1,5 @@
 """Receives the requests of one provider: checks their secret and signature, and has their reports stored."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -89,7 +87,7 @@ def _parse_public_key(text: str, path: Path) -> ec.EllipticCurvePublicKey:
     """Parse a key in base64, as SendGrid shows it, or in PEM."""
     try:
         key = serialization.load_der_public_key(base64.b64decode(_PEM_LINE.sub("", text)))
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise WebhookFileError(f"{path} does not have the verification key that SendGrid shows for a signed webhook")
@@ -209,6 +207,6 @@ def _is_signed(credentials: Credentials, body: bytes, document: Json, headers: M
     try:  # see "Getting Started with the Event Webhook Security Features" in SendGrid's documentation
         signature = base64.b64decode(headers.get(SENDGRID_SIGNATURE, ""))
         key.verify(signature, headers.get(SENDGRID_TIMESTAMP, "").encode() + body, ec.ECDSA(hashes.SHA256()))
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True

@@ -1,7 +1,5 @@
 """Writes a notice about held mail. What senders have written appears only in its plain text, one value on a line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from email.utils import format_datetime

@@ -4,8 +4,6 @@ The holds that have been reported are kept in a file, which is written after the
 or a takeover can therefore repeat a notice, but cannot suppress one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -120,5 +118,5 @@ def _load(path: Path) -> Reported:
     """Read the file. If it is missing or damaged, all holds count as new."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Reported)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return Reported()

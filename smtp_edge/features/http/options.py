@@ -1,7 +1,5 @@
 """Holds what the HTTP listeners of a node share. Importing this module does not import aiohttp."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ The parser's work grows with the lines of its input, and hardly with the bytes. 
 line in every three bytes, and one read of it would take a tenth of a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

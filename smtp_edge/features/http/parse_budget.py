@@ -7,8 +7,6 @@ whatever its size, and at most `bytes_max` and one further request are parsed at
 Only complete requests ask for room, and only while they are parsed. No client can hold a part of it by being slow.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Defines the refusals of HTTP requests (RFC 9457), and translates SMTP replies into them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from http import HTTPStatus

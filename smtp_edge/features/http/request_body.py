@@ -4,8 +4,6 @@ As with SMTP, a large body stays in memory only while `ReceiveMemory` has room f
 slow clients that fill it only make others use files.
 """
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The listener accepts, counts, times out and drains this connection like an SMTP 
 its message is being stored, even if the client is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import time
@@ -232,7 +230,7 @@ class HttpSession(web.RequestHandler):
             response = await self._route(request)
         except Problem as problem:
             response = self._refuse(problem)
-        except (ConnectionError, web.RequestPayloadError, HttpProcessingError):
+        except ConnectionError, web.RequestPayloadError, HttpProcessingError:
             response = self._refuse(Problem(400, "the body is incomplete or malformed"))
         except Exception:
             log.exception("session.bug", client=self._client.address)

@@ -4,8 +4,6 @@ It reads a JSON object with `url` and `notice` from standard input, and only che
 If it fails, it prints the reason and exits with 1. It never quotes Apprise, whose messages can contain the URL.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ There is one rule: trouble keeps its severity while nobody could see it. That is
 is away or takes no mail, and while worse trouble hides it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

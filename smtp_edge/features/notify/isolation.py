@@ -9,8 +9,6 @@ connect end as its peers return, its own network was at fault. Times are Unix se
     RETURNING  `RETURN_S` have not passed since then         forgets and ignores its untold failures to connect
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Iterable, Sequence

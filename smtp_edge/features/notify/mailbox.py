@@ -6,8 +6,6 @@ A host is *doubtful* if it takes mail and may not deliver it. Such hosts are tri
 them. They are still tried, unlike for other mail: a host that is set aside may only suppress the canaries' address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from datetime import datetime

@@ -6,8 +6,6 @@ after a temporary one the file stays and `health` reports it. A file is removed 
 the two sends the mail twice. `smtp_edge.base.smtp.drop_folder` describes the folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -133,7 +131,7 @@ class Pickup:
                 self._queued.add(name)
                 await asyncio.to_thread(self._remove, name)
                 self._queued.discard(name)
-        except (FileNotFoundError, BlockingIOError):  # another worker has the file
+        except FileNotFoundError, BlockingIOError:  # another worker has the file
             pass
         except NotMail:
             age_s = await asyncio.to_thread(self._remove_if_old, name)

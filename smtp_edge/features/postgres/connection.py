@@ -4,15 +4,13 @@ Both stores share all statements. They differ in placeholders, in LIKE, which ig
 types of columns (tables.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import psycopg
 from psycopg import conninfo, errors
@@ -56,7 +54,7 @@ HOLDERS = """SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objsubid =
  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
  AND (CAST(classid AS bigint) << 32) + CAST(objid AS bigint) = ?"""
 """SQL that lists the server processes which hold the advisory lock with a given key."""
-Parameters: TypeAlias = Mapping[str, Any]
+type Parameters = Mapping[str, Any]
 
 
 class PostgresConnection:

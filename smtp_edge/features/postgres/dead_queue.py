@@ -1,7 +1,5 @@
 """Counts the mail that is left in the PostgreSQL queue of a dead node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossip.linkstate import WaitingMail

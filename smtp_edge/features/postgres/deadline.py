@@ -6,8 +6,6 @@ the server's word, on another connection, that it is working on the call. A slow
 abandoned.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -15,11 +13,9 @@ import struct
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
-
-T = TypeVar("T")
 
 SILENT_S = 10.0
 """How long a call may go without a sign of life."""
@@ -44,7 +40,7 @@ class TimedConnection(psycopg.Connection[Any]):
     patience: CallDeadline
     _is_overdue = False
 
-    def wait(self, gen: Generator[Any, Any, T], *arguments: Any, **keywords: Any) -> T:
+    def wait[T](self, gen: Generator[Any, Any, T], *arguments: Any, **keywords: Any) -> T:
         """Run one exchange with the server. psycopg waits nowhere else once it is connected."""
         try:
             return super().wait(self._time(gen), *arguments, **keywords)
@@ -62,7 +58,7 @@ class TimedConnection(psycopg.Connection[Any]):
             line.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             line.shutdown(socket.SHUT_RDWR)
 
-    def _time(self, exchange: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+    def _time[T](self, exchange: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         """Pass the steps of an exchange on. psycopg resumes it ten times a second, also if the socket is not ready."""
         patience = self.patience
         began_at = time.monotonic()

@@ -4,8 +4,6 @@ It uses the store's connection for queries, so that it needs no further one and 
 commits do not wait for a standby. If a failover loses one, it loses the node's progress too, and the node repeats it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 

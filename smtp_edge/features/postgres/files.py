@@ -6,8 +6,6 @@ from the database   A delivery whose file this machine lacks is deferred instead
                     a connection of its own, and the delivery is then due again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

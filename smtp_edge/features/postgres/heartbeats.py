@@ -4,8 +4,6 @@ Each node raises its counter in the database every `BEAT_S`. A node whose counte
 watcher's clock, is dead or so slow that it must renew its lease before it sends. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The history is then searched, matched with providers' reports and pruned as this
 holds the row of the dead node's writer, so nothing moves once that node has come back.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import psycopg

@@ -8,8 +8,6 @@ node's table `writer`, so that its next commit is refused.
 If the declaration was wrong, nothing is lost: the node notices at its next commit, and goes on with what is left.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

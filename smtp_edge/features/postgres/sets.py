@@ -3,8 +3,6 @@
 Rows are sent as one JSON array, so that the statements never change and are planned once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

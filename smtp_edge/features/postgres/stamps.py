@@ -8,8 +8,6 @@ that time are lost.
     lost-commits    the time span of a loss, which `smtpmesh health` shows until the file is removed or a day old
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable
@@ -84,6 +82,6 @@ class Stamps:
         """Return the times in microseconds between which commits were lost, unless that was over a day ago."""
         try:
             since, until = map(int, self.loss_path.read_bytes().split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return (since, until) if to_us(self._clock()) - until < SHOWN_US else None

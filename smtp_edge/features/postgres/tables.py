@@ -14,8 +14,6 @@ if its result is missing, so the SQL needs no privilege and locks no table once 
     _smtpmesh.quota               the use of quotas that each node knows, likewise
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Sequence

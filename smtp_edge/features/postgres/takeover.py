@@ -9,12 +9,10 @@ A delivery that the dead node had claimed may have been sent. If it went to a no
 one has the token of the transfer, and the delivery ends here. Otherwise it is sent again, and its history says so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, TypeAlias
+from typing import Any
 
 import psycopg
 
@@ -58,7 +56,7 @@ QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
 """SQL that lists the names of the nodes that have a queue in this database."""
 DOUBTFUL = f"(state = '{CLAIMED}' OR in_doubt_hop != '')"
 """An SQL condition for the deliveries that their node may have sent already."""
-Cursor: TypeAlias = "psycopg.Cursor[tuple[Any, ...]]"
+type Cursor = psycopg.Cursor[tuple[Any, ...]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,5 @@
 """Counts the mail of a queue in PostgreSQL without opening that queue. This module can be imported without psycopg."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 
@@ -27,5 +25,5 @@ def count_remote_mail(queue: RemoteQueue) -> int:
             return int(connection.execute(COUNT).fetchone()[0])
     except psycopg.errors.UndefinedTable:
         return 0
-    except (psycopg.Error, OSError):
+    except psycopg.Error, OSError:
         return 1

@@ -1,7 +1,5 @@
 """Watches the PostgreSQL servers of a running queue for what its writer cannot see, and makes findings of that."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -18,13 +18,11 @@ A commit that waits for a synchronous standby is reported as successful if an ad
 only one disk has it. The server warns of that, and the writer treats it as a commit without an answer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 import structlog
@@ -42,7 +40,6 @@ from smtp_edge.features.postgres.session import QueueTaken, Remainder, Sessions
 from smtp_edge.features.postgres.sets import apply_sets
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 PING_S = 1.0
 """An idle writer commits this often, so that `smtpmesh health` knows of a fault before mail comes."""
@@ -114,7 +111,7 @@ class PostgresWriter(GroupCommitWriter):
         """Update `stall` by the fault, which the commits of an idle writer reveal too."""
         self.stall.measure(now, is_waiting=self.trouble is not None)
 
-    async def submit(self, change: Change[T]) -> T:
+    async def submit[T](self, change: Change[T]) -> T:
         """Commit a change and return its result. New mail waits at most `PUT_WAIT_S` for the database.
 
         An outage that has lasted that long is no failover, so new mail is then refused at once.

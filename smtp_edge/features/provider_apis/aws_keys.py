@@ -6,8 +6,6 @@ aws_credentials   the keys come from
 "auto"            botocore, which also knows the roles of instances, containers and pods, and renews their keys
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

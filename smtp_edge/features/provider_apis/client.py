@@ -6,8 +6,6 @@ there are more recipients than a request may have    another request for the res
 the provider may object to one of the recipients     a request for each recipient alone
 """
 
-from __future__ import annotations
-
 import importlib
 import time
 from collections import defaultdict, deque
@@ -15,7 +13,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TypeVar
 
 from router.decision import ACCEPTED, Hop, OutcomeKind
 from router.limits.limit import Limit
@@ -40,8 +37,6 @@ from smtp_edge.features.provider_apis.large_turns import LargeTurns
 from smtp_edge.features.provider_apis.provider import Api, Credentials, Mail, Meaning, Request
 from smtp_edge.features.provider_apis.transport import NoResponse, Transport
 from smtp_edge.reply import Reply, clean_text
-
-T = TypeVar("T")
 
 APIS: dict[str, Api] = {name: importlib.import_module(f"{__package__}.{name}").API for name in API_PRESETS}
 """The API of each protocol, from the module of that name."""
@@ -252,7 +247,7 @@ def find_obstacle(job: DeliveryJob) -> Reply | None:
     return None if all(map(is_plain_address, addresses)) else ODD_ADDRESS
 
 
-async def _compute(job: DeliveryJob, work: Callable[[], T]) -> T:
+async def _compute[T](job: DeliveryJob, work: Callable[[], T]) -> T:
     """Do some work on the content of a message: at once if the message is small, and otherwise in a thread."""
     if job.data.size_bytes <= INLINE_BYTES_MAX:
         return work()

@@ -1,7 +1,5 @@
 """Builds the requests of the Gmail API (`users.messages.send` as a simple upload), and reads the responses."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Builds the requests of Microsoft Graph (`sendMail` with MIME content), and reads the responses."""
 
-from __future__ import annotations
-
 import base64
 from datetime import datetime
 from urllib.parse import quote

@@ -11,8 +11,6 @@ The provider's parser is unknown. Therefore only the forms of RFC 5322 section 3
 reading are accepted, and any other To or Cc field counts as naming somebody else. The body is never changed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -27,18 +25,17 @@ BLIND = (b"bcc", b"resent-bcc")
 VISIBLE = (b"to", b"cc")
 HIDDEN_PREFIX = b"X-Header-"
 
-# Groups are repeated with (?>(?:...)*). In Python 3.11.2, (?:...)*+ keeps what a failed repetition has consumed.
 _ATOM = r"[A-Za-z0-9!#$%&'*+/=?^_`{|}~-]++"
-_ADDRESS = rf"{_ATOM}(?>(?:\.{_ATOM})*)@[A-Za-z0-9-]++(?>(?:\.[A-Za-z0-9-]++)*)"
+_ADDRESS = rf"{_ATOM}(?:\.{_ATOM})*+@[A-Za-z0-9-]++(?:\.[A-Za-z0-9-]++)*+"
 _COMMENT = r'\([^\x00-\x1f()\\"@<>,:;]*+\)'
-_WORD = rf'(?:{_ATOM}|[\x80-\xff]|"(?>(?:[^\x00-\x1f"\\]|\\["\\])*)")'
-_NAME = rf"{_WORD}(?>(?:{_WORD}|[ .]|{_COMMENT})*)"
+_WORD = rf'(?:{_ATOM}|[\x80-\xff]|"(?:[^\x00-\x1f"\\]|\\["\\])*+")'
+_NAME = rf"{_WORD}(?:{_WORD}|[ .]|{_COMMENT})*+"
 _PLAIN_ADDRESS = re.compile(_ADDRESS)
 _MAILBOX = re.compile(rf" *+(?:(?P<bare>{_ADDRESS})|(?:{_NAME})?<(?P<angled>{_ADDRESS})>) *+(?:{_COMMENT} *+)?")
 _GROUP_START = re.compile(rf" *+{_NAME}: *+")
 _ENCODED_WORD = re.compile(r'=\?[\w*-]++\?[bqBQ]\?[^\s?"(),:;<>@\\]*+\?=', re.ASCII)
 _FIELD_END = re.compile(rb"(?<=\r\n)(?![ \t])")
-_FIELD = re.compile(rb"[!-9;-~]++:[^\0\r\n]*+\r\n(?>(?:[ \t]++[^\0\r\n \t][^\0\r\n]*+\r\n)*)")
+_FIELD = re.compile(rb"[!-9;-~]++:[^\0\r\n]*+\r\n(?:[ \t]++[^\0\r\n \t][^\0\r\n]*+\r\n)*+")
 
 
 @dataclass(frozen=True, slots=True)

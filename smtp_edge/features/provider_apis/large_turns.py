@@ -1,7 +1,5 @@
 """Limits the large messages that are sent to one provider's API at once, because a request is built in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Builds the requests of Mailgun's API (`messages.mime`), and reads the responses."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from datetime import datetime

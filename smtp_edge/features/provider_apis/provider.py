@@ -1,7 +1,5 @@
 """Defines what the module of a provider's HTTP API has to offer, and the values that it takes and returns."""
 
-from __future__ import annotations
-
 import enum
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -56,7 +54,7 @@ class Response:
             value = json.loads(self.body)
             for step in path:
                 value = value[step]
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             return None
         return value
 

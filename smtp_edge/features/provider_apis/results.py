@@ -4,8 +4,6 @@ A response becomes the SMTP reply that says the same, together with its reading 
 limiter, the table for refusals, bounces and the history treat an API like any other smart host.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Sequence

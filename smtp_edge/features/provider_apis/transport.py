@@ -4,8 +4,6 @@ The last byte of a request is to an API what the final dot is to an SMTP server.
 this node is still responsible for the message. Requests are never repeated here, and redirects are not followed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

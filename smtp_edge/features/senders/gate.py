@@ -6,8 +6,6 @@ once, and also during a stop. A count is given back if the message is refused af
 Limits count the envelope as the client gave it. A stop may also name the sender that a sink has put in its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

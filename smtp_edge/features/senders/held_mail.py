@@ -4,8 +4,6 @@ The hold of a stop or a limit names the sender. That is how `sender resume` tell
 a sink has held, also after a restart or a takeover.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence

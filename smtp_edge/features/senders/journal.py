@@ -5,8 +5,6 @@ process, and after the next `sync` also a power failure. Since the higher of two
 any order, and a damaged line is skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -64,7 +62,7 @@ class Journal:
                         self._size_bytes += len(line)
                         try:
                             (name, sender), cells = decode(line)
-                        except (msgspec.DecodeError, ValueError, RecursionError):
+                        except msgspec.DecodeError, ValueError, RecursionError:
                             damaged += 1
                             continue
                         if (table := self._ledger.find_table(name)) is not None:

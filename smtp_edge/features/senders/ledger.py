@@ -17,8 +17,6 @@ what is given back has counts of its own, which are subtracted.
 This module does no I/O. `now` arguments are monotonic seconds, and `wall` arguments Unix seconds.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ A node may have been away, or may take over the mail of one that was. Such mail 
 is never deleted unasked, because only clocks tell it from later mail.
 """
 
-from __future__ import annotations
-
 from smtp_edge.config.values.sender_names import SenderNames, parse_stored_name
 from smtp_edge.control.orders.standing import Facts, name_own_kind
 from smtp_edge.control.shared_facts.journal import Fact

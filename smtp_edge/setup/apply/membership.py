@@ -4,8 +4,6 @@ A machine that was revoked or replaced may still be in the operator's list and a
 counts for nothing, so it has to sign a challenge with the key of its certificate.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from datetime import UTC, datetime

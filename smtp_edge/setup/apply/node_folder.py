@@ -4,8 +4,6 @@ Only files that the new cluster.toml itself names are written, and only within t
 While they are renamed, `REPLACING_FILE` keeps the node from reading any of them. It stays if the machine fails then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import fcntl

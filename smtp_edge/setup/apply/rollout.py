@@ -1,7 +1,5 @@
 """Takes the receivers of all nodes through the steps of `smtpmesh apply` together."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -11,8 +11,6 @@ Addresses come only from the operator, and from the connections by which nodes h
 of itself ever becomes a part of a command.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

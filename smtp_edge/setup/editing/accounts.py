@@ -1,7 +1,5 @@
 """Lets root use files with the rights of an ordinary user, so that the user's links lead nowhere else."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

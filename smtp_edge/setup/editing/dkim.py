@@ -1,7 +1,5 @@
 """Adds domains to the `dkim` sections of a configuration, for `smtpmesh dkim add`."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Sequence
 

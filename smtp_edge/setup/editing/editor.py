@@ -10,8 +10,6 @@ the `[[smart_host]]` sections between which the operator has written routes, and
 Lines end in LF here. `smtp_edge.setup.operator_files` restores the line ends and the encoding of the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools

@@ -9,8 +9,6 @@ old node as it was. The command can be repeated wherever it was killed, because 
     node.toml.moved    node.toml          only starts the service
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

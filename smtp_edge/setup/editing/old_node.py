@@ -4,8 +4,6 @@ Its folder belongs to an ordinary user, so root touches it only with that user's
 folder is never copied from: one to a file that a setting names stays a link, and any other one is refused.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

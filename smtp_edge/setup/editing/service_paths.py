@@ -3,8 +3,6 @@
 The service has another user than the old node. Its unit also hides the home folders, and makes most others read-only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -4,8 +4,6 @@ Statements are moved as they are written, with their comments and line ends. Bot
 written unless the two files together give exactly the settings that the single one gave.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path

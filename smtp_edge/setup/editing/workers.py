@@ -1,7 +1,5 @@
 """Changes the number of a node's worker processes, for `smtpmesh workers`."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from typing import Any

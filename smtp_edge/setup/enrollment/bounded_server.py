@@ -5,8 +5,6 @@ further connections wait in the kernel's backlog. So that idle strangers cannot 
 make room for those that wait, unless their handlers have asked to keep them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Reads the settings that a new node is given from the configuration of an existing node."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path
@@ -53,7 +51,7 @@ def read_cluster_part(config: Path | None, listen: str | None, *, port: int) -> 
 def _is_debian_own_name(endpoint: Endpoint) -> bool:
     try:
         return endpoint.address is None and socket.gethostbyname(endpoint.host) == DEBIAN_OWN_ADDRESS
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

@@ -4,8 +4,6 @@ These are the shared file, its version, and the files within the configuration's
 in base64, because they travel in JSON.
 """
 
-from __future__ import annotations
-
 import base64
 import tomllib
 from collections.abc import Iterator, Mapping

@@ -8,8 +8,6 @@ they need files or programs of the other machine: a required login, required TLS
 node then relays for nobody until the operator has set them up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

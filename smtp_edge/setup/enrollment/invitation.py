@@ -7,8 +7,6 @@ proves that it knows the secret with an HMAC over its message and the server's T
 can neither read the secret nor forward the messages.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

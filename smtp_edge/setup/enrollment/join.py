@@ -1,7 +1,5 @@
 """Implements `smtpmesh join`, which turns an invitation token into the files of a working node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

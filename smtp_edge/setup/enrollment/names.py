@@ -5,8 +5,6 @@ compared without regard to case. A second file records the names that have passe
 earlier holder gets no new certificate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -117,7 +115,7 @@ class NodeNames:
 def _read_names(folder: Path) -> set[str]:
     try:
         return _fold(read_text(folder / FILE).split())
-    except (OSError, TextFileError):
+    except OSError, TextFileError:
         return set()
 
 

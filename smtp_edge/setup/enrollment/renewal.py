@@ -5,8 +5,6 @@ So it also finds an authority that no setting names, such as that on the first n
 answers, it tries that port of the members' machines through the nodes that forward calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Renewal needs an authority that answers, and a folder in which the node can repl
 expects an authority, because its units start one. Other nodes may have none, so for them its absence is no fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Iterable

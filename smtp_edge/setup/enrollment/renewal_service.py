@@ -4,8 +4,6 @@
 on ca.key. Only those who can read the key can take that lock, and it ends with the process, even if that is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -5,8 +5,6 @@ they name are not sent, and the operator is told which ones to copy. A sink or U
 so the new node knows it as an exit of other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Chooses the keys of the `[canary]` section that `smtpmesh init` and a container write."""
 
-from __future__ import annotations
-
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.config.sections.canary import parse_imap_url
 

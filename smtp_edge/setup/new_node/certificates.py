@@ -1,7 +1,5 @@
 """Renews, issues and revokes the certificates of existing nodes and their workers with the cluster's CA key."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass
@@ -212,7 +210,7 @@ def _cluster_file(folder: Path, key: str, usual: str) -> Path:
     """
     try:
         cluster = parse_toml(read_toml_text(folder / "node.toml")).get("cluster", {})
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return folder / usual
     path = folder / str(cluster.get(key, usual) if isinstance(cluster, dict) else usual)
     if path.parent != STATE or folder.resolve() == CONFIGURATION.resolve():

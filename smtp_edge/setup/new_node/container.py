@@ -6,8 +6,6 @@ variable says so, not even from loopback: some container networks make every cli
 The file is written again when a file changes from which a variable is read. The manual is `docs/deploy.md`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

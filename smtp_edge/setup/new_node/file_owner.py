@@ -1,7 +1,5 @@
 """Hands files that root creates in a node's folder to the folder's owner, so that the node can still use them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

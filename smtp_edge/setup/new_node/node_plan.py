@@ -1,7 +1,5 @@
 """Describes the node that `smtpmesh init` is about to create, and checks its name, address and folder."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

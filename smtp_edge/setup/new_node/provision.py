@@ -7,8 +7,6 @@ are configured to join the first node.
 Existing files are never changed. ca.key is needed only to issue and revoke certificates, so keep it off the nodes.
 """
 
-from __future__ import annotations
-
 import errno
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
@@ -108,7 +106,7 @@ def find_seed(parent: Path) -> str:
     """Return the gossip address of the node in a folder, or "" if there is none."""
     try:
         gossip = parse_toml(read_toml_text(parent / "node.toml")).get("gossip", {})
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return str(gossip.get("advertise") or gossip.get("listen") or "")
 

@@ -8,8 +8,6 @@ The service can read its configuration, but can write only to its state folder:
 The certificate is in the second folder because the node renews it by itself.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os

@@ -1,7 +1,5 @@
 """Remembers where `route` sinks have directed mail, so that the audit does not expect it to follow its route."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from smtp_edge.simulation.route_sinks import RouteAnswer

@@ -1,7 +1,5 @@
 """Refuses gray failures that could have no effect, because a test would then pass without its failure."""
 
-from __future__ import annotations
-
 import math
 
 from smtp_edge.simulation.smtp.hang import HOST_STAGES, PEER_STAGES, Hang

@@ -3,8 +3,6 @@
 The audit derives its excuses from this record and from the configuration. No relay writes to it.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator

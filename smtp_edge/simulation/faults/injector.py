@@ -1,7 +1,5 @@
 """Breaks the relays, hosts and links of a simulated mesh, and repairs them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from smtp_edge.simulation.faults.audit import Audit

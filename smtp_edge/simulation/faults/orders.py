@@ -3,13 +3,10 @@
 A command may fail, or its relay may die. The audit then expects nothing of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from typing import TypeVar
 
 from router.policy import ANY_WAY, DestinationClass
 from smtp_edge.admin.calls.table import Calls
@@ -25,8 +22,6 @@ from smtp_edge.simulation.faults.audit import Audit
 from smtp_edge.simulation.machine.contents import Content, StoredParcel
 from smtp_edge.simulation.relay import OPERATOR, SimulatedRelay
 from smtpmesh.admin.v1 import admin_pb2 as pb
-
-T = TypeVar("T")
 
 
 class Operator:
@@ -173,7 +168,7 @@ def _find_class_without_policy(relay: SimulatedRelay) -> DestinationClass | None
     return next((wanted for wanted in classes if wanted is not None and wanted.policy == ANY_WAY), None)
 
 
-async def _call(relay: SimulatedRelay, command: Callable[[Node], Awaitable[T]]) -> T | None:
+async def _call[T](relay: SimulatedRelay, command: Callable[[Node], Awaitable[T]]) -> T | None:
     """Return the result of a command, or None if it fails or the relay does not answer."""
 
     async def run(node: Node) -> T | None:

@@ -1,7 +1,5 @@
 """Measures how long the relays of a simulation keep using a next hop after it has failed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass

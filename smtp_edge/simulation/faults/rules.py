@@ -4,8 +4,6 @@ The rules are read from the configuration of the relay to which the client gave 
 the simulated operator gave. Methods that check something return the text of a violation, or an empty string.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence

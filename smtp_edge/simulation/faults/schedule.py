@@ -4,8 +4,6 @@ Each schedule uses its own small subset of the kinds of faults, because a kind t
 that another one would show (Groce and others, "Swarm Testing", 2012).
 """
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Iterable, Mapping, Sequence

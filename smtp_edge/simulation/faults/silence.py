@@ -4,8 +4,6 @@ Mail is stuck if it has been due at a relay that runs, or stored at a relay that
 read from the disks, and only the findings come from the relays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from smtp_edge.base.monitoring.causes import Cause

@@ -4,8 +4,6 @@ Paths are found in the simulator's own links and hosts, not in a relay's graph. 
 tests/bench/fault_trials/custody.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -7,8 +7,6 @@
 The world's events happen when the loop's time has come for them; callbacks run on the loop, as the real service's do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ They are as large as real ones and are checked as strictly. A signature is a key
 could compute, so tests of forgery do not use this module.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

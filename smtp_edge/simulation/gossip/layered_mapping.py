@@ -1,15 +1,9 @@
 """Provides a copy-on-write mapping, with which the nodes of a large simulation share one initial database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, MutableMapping
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class Layered(MutableMapping[K, V]):
+class Layered[K, V](MutableMapping[K, V]):
     """A mapping that stores its own changes on top of a shared `base` mapping, which it never modifies."""
 
     __slots__ = ("_base", "_count", "_gone", "_own")

@@ -6,8 +6,6 @@ doubles each time (RFC 6298, with Linux's minimum of 200 ms), and later data wai
 the network is cut arrives after the cut has ended.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterable

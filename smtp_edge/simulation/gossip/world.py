@@ -6,8 +6,6 @@ with or without its state, read slowly, and have a wrong wall clock. The transpo
 nodes connect to each other at once, the session that the smaller node id opened is kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import itertools

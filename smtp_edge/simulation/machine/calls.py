@@ -5,8 +5,6 @@ connection behaves like TCP: each direction keeps its order, and data that is se
 after the cut has ended. When a process ends, its connections are reset, unless its machine has lost power.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

@@ -3,8 +3,6 @@
 It reads the database files directly, so that the checks of a simulation do not depend on the code that they check.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import sqlite3

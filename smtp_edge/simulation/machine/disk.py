@@ -4,8 +4,6 @@ Each process gets its own copy of the folder. A copy that is made between two ca
 behind, and nothing that the dead process still does can change it. A power cut leaves less (see `syncs`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import errno

@@ -1,7 +1,5 @@
 """Connects one process of a simulated relay to the simulated network, as `GossipService` connects a real one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path

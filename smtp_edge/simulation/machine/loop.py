@@ -7,8 +7,6 @@ own thread, so that every run is the same). It may not wait for sockets, pipes o
 main task is not done, nothing will ever happen, and that is an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
@@ -16,9 +14,7 @@ from concurrent.futures import Executor
 from contextvars import Context
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class NothingDueError(RuntimeError):
@@ -103,7 +99,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing: a cancelled timer is dropped when it would be due."""
 
-    def run_in_executor(  # type: ignore[override]  # asyncio's is generic over a tuple of types; a job is a job
+    def run_in_executor[T](  # type: ignore[override]  # asyncio's is generic over a tuple of types; a job is a job
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         """Run a job at once, in the thread of the loop."""
@@ -115,7 +111,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return done
 
 
-def run(main: Coroutine[Any, Any, T], *, start_s: float = 0.0) -> T:
+def run[T](main: Coroutine[Any, Any, T], *, start_s: float = 0.0) -> T:
     """Run a coroutine in virtual time, as `asyncio.run` does in real time."""
     with asyncio.Runner(loop_factory=lambda: VirtualTimeLoop(start_s)) as runner:
         return runner.run(main)

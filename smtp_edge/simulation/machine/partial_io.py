@@ -4,8 +4,6 @@ Real systems do so seldom: when a part of a file is not cached, on network file 
 Python's buffered files and SQLite repeat such calls themselves, and are not affected here.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

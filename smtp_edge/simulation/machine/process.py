@@ -4,21 +4,18 @@ All processes of a mesh share the clock and the order of callbacks of one `Virtu
 only its `Process` as the running loop, so every task, timer and executor job that it creates belongs to that process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from smtp_edge.base.runtime.content_threads import disk_executor
 from smtp_edge.simulation.machine.disk import COMMIT_S, Disk
 from smtp_edge.simulation.machine.loop import VirtualTimeLoop
 
-T = TypeVar("T")
 JOB_SHARE = 0.1
 """The simulated duration of an executor job, as a share of the time that a commit takes on a healthy disk.
 
@@ -137,7 +134,7 @@ class Process(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         """Start a task. A process that has ended starts none, so that nothing can restart what is cancelled."""
         if self.ended:
             for given in inspect.getcoroutinelocals(coro).values():  # or Python warns that these were never awaited
@@ -150,7 +147,7 @@ class Process(asyncio.AbstractEventLoop):
         task.add_done_callback(self._tasks.pop)
         return task
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         """Run a job a little later, without a thread. The jobs of an executor with one thread keep their order."""
@@ -165,7 +162,7 @@ class Process(asyncio.AbstractEventLoop):
         self.call_at(at, self.disk.run_when_ready, partial(self._run_job, done, func, args))
         return done
 
-    def _run_job(self, done: asyncio.Future[T], function: Callable[..., T], args: tuple[Any, ...]) -> None:
+    def _run_job[T](self, done: asyncio.Future[T], function: Callable[..., T], args: tuple[Any, ...]) -> None:
         """Run an executor job and put its result into `done`.
 
         Like a real thread, the job runs even if `done` was cancelled.

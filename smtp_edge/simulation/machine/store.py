@@ -4,8 +4,6 @@ A commit takes effect halfway through its simulated duration. A process can ther
 after the commit but before the caller learns of it. On a hung disk, the second half does not end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@
 This is the least that POSIX and SQLite promise. Real file systems usually keep more.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

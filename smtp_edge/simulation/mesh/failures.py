@@ -1,7 +1,5 @@
 """The calls with which a test makes parts of a mesh fail and recover. `smtp_edge.simulation.faults` does the work."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Collection, Iterable, Sequence

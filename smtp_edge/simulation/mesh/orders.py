@@ -1,7 +1,5 @@
 """The calls with which a test gives an operator's orders to a mesh. They run the code of the real commands."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The questions that a test asks about a mesh that has run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

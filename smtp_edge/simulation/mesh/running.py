@@ -1,7 +1,5 @@
 """Starts the relays and clients of a declared mesh, runs them in virtual time, and schedules events."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -5,8 +5,6 @@ servers that are slow or hang, and connections that break before or after the fi
 real client's `ConnectTimeouts` and `Patience`, and from the settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

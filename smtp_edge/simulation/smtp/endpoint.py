@@ -1,7 +1,5 @@
 """Replaces the HTTP request of the sink that posts delivery events. Only a mesh with events imports this module."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Defines `Hang`, a rule by which a simulated server keeps a session open and does not answer one of its steps."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection

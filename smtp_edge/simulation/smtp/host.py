@@ -1,7 +1,5 @@
 """Simulates smart hosts, which can refuse mail, greylist, throttle and reply slowly."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence

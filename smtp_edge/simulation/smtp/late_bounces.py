@@ -1,7 +1,5 @@
 """Simulates smart hosts that accept a message, fail to deliver it, and report that by a webhook."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The name travels as the envelope id (ENVID, RFC 3461), which a relay also repeats in the bounce if the message fails.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The hosts of one group act as a single server: they fail together, and any connection serves all their domains.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Only canaries really go on, to the relays that are their MX hosts. For other mail, the ledger notes the fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

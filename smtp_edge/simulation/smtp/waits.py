@@ -1,11 +1,9 @@
 """Lets a simulated attempt wait for its server, and reports long silences with the code of the real client."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from router.decision import NO_ANSWER, LateAnswer, OutcomeKind
 from router.reading import Silence, Step
@@ -17,7 +15,6 @@ from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
 from smtp_edge.simulation.smtp.hang import Hang
 from smtp_edge.simulation.smtp.server import ModelledServer, finish
 
-T = TypeVar("T")
 Register = dict[asyncio.Future[bool], None]
 """An ordered set of waits that something can end. With the result True a session goes on, and with False it ends."""
 
@@ -114,7 +111,7 @@ class Waits:
             self._last_wait = _Wait(min(answer_at, until), answer_at <= until, registers)
         return is_answered
 
-    async def await_peer(self, peer: ModelledServer, work: Awaitable[T], until: float, register: Register) -> T:
+    async def await_peer[T](self, peer: ModelledServer, work: Awaitable[T], until: float, register: Register) -> T:
         """Return the result of a peer's work on a message.
 
         Raises TimeoutError if the waits in `register` are ended, or if the peer's disk hangs after the time `until`.

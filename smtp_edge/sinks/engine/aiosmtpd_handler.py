@@ -7,8 +7,6 @@ the client's reply; after a 2yz status the node continues as usual. `docs/sinks.
 The hooks are specified in the chapter "Handlers" of aiosmtpd's manual.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import copy
@@ -21,6 +19,7 @@ import structlog
 from aiosmtpd import handlers, smtp
 
 from smtp_edge.base.runtime.async_methods import check_async, is_async
+from smtp_edge.config.values.arguments import read_signature
 from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
 from smtp_edge.reply import Reply, clean_text
 from smtp_edge.sinks.api import Delivery, Disconnect, Message, Reject, Sink, TempFail, Verdict
@@ -74,7 +73,7 @@ class HandlerSink(Sink):
         self._decode_data = self._take_flag("decode_data")
         self._cli_arguments = self._arguments.pop("from_cli", None)
         if self._cli_arguments is None:
-            inspect.signature(handler_class).bind(**self._arguments)
+            read_signature(handler_class).bind(**self._arguments)
         elif self._arguments or not isinstance(self._cli_arguments, list) or not hasattr(handler_class, "from_cli"):
             raise ValueError("from_cli is a list of words for the handler's from_cli(), in place of other arguments")
         events = {event for hook, needed in EVENTS_BY_HOOK.items() if hasattr(handler_class, hook) for event in needed}
@@ -94,7 +93,7 @@ class HandlerSink(Sink):
         value = self._arguments.get(name, False)
         if not isinstance(value, bool):
             raise ValueError(f"{name} is true or false, not {value!r}")
-        if name not in inspect.signature(self._handler_class).parameters:
+        if name not in read_signature(self._handler_class).parameters:
             self._arguments.pop(name, None)
         return value
 

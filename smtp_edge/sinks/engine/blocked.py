@@ -1,7 +1,5 @@
 """Defines `Blocked`, the answer that a delivery has no next hop now, and says in one table how it then waits."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, replace
 from functools import lru_cache

@@ -8,8 +8,6 @@ The sink's `rule` setting must also match. The EHLO reply lists a command under 
 get the reply for an unknown command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

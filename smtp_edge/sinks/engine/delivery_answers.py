@@ -1,7 +1,5 @@
 """Converts the result of a sink's `deliver` method, which has several allowed forms, to one answer per recipient."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from smtp_edge.envelope import Recipient

@@ -4,8 +4,6 @@ Recipients with equal answers stay in one delivery, and so share a transaction. 
 to answer become a delivery of their own, so that the others need not wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ the message in a text like this:
 The keys are the same as in a sink's `rule` setting. A key that is left out counts as empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The file's folder is not added to `sys.path`, and nothing is written there. Each
 under a name that hides no other module. So a reload gets the new code, while running sinks keep the old.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Warns of the edits of a sink that have no effect at an event. `docs/sinks.md` says what each event may change."""
 
-from __future__ import annotations
-
 import structlog
 
 from smtp_edge.sinks.engine.chain import Binding

@@ -5,8 +5,6 @@ A user's sink can see the same measurements through `RouteRequest.ranking`. If n
 calls `choose` directly, which can route several deliveries at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Lets sinks edit mail that this node creates itself, such as a bounce whose author is rewritten and then signed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar

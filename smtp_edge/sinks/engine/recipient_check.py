@@ -11,8 +11,6 @@ A mail store knows only its mailboxes. So the recipient is followed through the 
 whether the client may relay, and nothing here changes that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Each sink has its own queue, so that a slow one delays no other. When a queue is
 dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -18,8 +18,6 @@ event.
     header NAME    the value of such a field; the values of all if there are more  data
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

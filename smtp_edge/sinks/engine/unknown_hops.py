@@ -1,7 +1,5 @@
 """Says that a sink has named a next hop which the node lacks, and which one it may have meant."""
 
-from __future__ import annotations
-
 import difflib
 from functools import lru_cache
 

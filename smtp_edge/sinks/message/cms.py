@@ -4,8 +4,6 @@ The format is CMS SignedData (RFC 5652 section 5) in DER or BER. Lengths may be 
 into pieces, as streaming writers produce it. The signature is not verified.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 SIGNED_DATA = bytes.fromhex("2a864886f70d010702")

@@ -1,7 +1,5 @@
 """Defines `Delivery`, the read-only message that a sink receives when it performs final delivery."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

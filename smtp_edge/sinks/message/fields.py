@@ -4,8 +4,6 @@ A header ends at the first empty line, or where a line is neither a field nor th
 header begins with its body). Fields that are not edited keep every byte.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

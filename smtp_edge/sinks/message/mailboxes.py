@@ -4,8 +4,6 @@ If there are angle brackets, the address is inside them, and the text beside the
 an unquoted `@`, as in `ann@example.org <ann@example.org>`. Without brackets, every word with an `@` is an address.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

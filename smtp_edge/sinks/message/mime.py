@@ -3,8 +3,6 @@
 Nothing is decoded or dropped: the pieces that a `Walker` returns add up to exactly the bytes that it was given.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass

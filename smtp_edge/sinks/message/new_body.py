@@ -4,8 +4,6 @@ A replacement body is stored like other mail: every line ends in CRLF, bare CR a
 doubled. It is therefore never BINARYMIME.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
@@ -35,7 +33,7 @@ class NewBody:
     """The body without a header, with its dots stuffed."""
     eight_bit: bool
 
-    async def read(self) -> AsyncGenerator[bytes, None]:
+    async def read(self) -> AsyncGenerator[bytes]:
         """Yield the body in chunks, without stuffed dots."""
         async with aclosing(read_stuffed(self.data)) as chunks:
             async for chunk in unstuffed(chunks):
@@ -51,7 +49,7 @@ class NewBody:
         return BodyType.EIGHT_BIT_MIME if self.eight_bit else before
 
 
-def read_stuffed(data: MailData, start: int = 0) -> AsyncGenerator[bytes, None]:
+def read_stuffed(data: MailData, start: int = 0) -> AsyncGenerator[bytes]:
     """Yield stored mail data from the offset `start` in chunks, and let other tasks run in between.
 
     Raises MailDataLost.

@@ -8,8 +8,6 @@
 Large content is streamed. To compute a signature, the content's file is mapped into memory instead of being read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii
@@ -43,7 +41,7 @@ class Entity:
     """A MIME entity: a body together with the `Content-` header fields that describe it."""
 
     fields: tuple[Field, ...]
-    body: Callable[[], AsyncGenerator[bytes, None]]
+    body: Callable[[], AsyncGenerator[bytes]]
     """Yields the body in chunks, without stuffed dots. It may be called more than once."""
 
     async def read(self) -> bytes:
@@ -56,10 +54,10 @@ class Entity:
         return join_header(self.fields)
 
 
-async def first_part(open_body: Callable[[], AsyncGenerator[bytes, None]], media_type: MediaType) -> Entity:
+async def first_part(open_body: Callable[[], AsyncGenerator[bytes]], media_type: MediaType) -> Entity:
     """Return the first part of a multipart/signed, which its signature covers. Raises ProtectedError."""
 
-    async def body() -> AsyncGenerator[bytes, None]:
+    async def body() -> AsyncGenerator[bytes]:
         walker = Walker(media_type, depth_max=1)
         async with aclosing(open_body()) as chunks:
             async for chunk in chunks:
@@ -111,7 +109,7 @@ def _parse_entity(text: bytes) -> Entity:
     header = split_header(text)
     rest = text[header.length :]
 
-    async def body() -> AsyncGenerator[bytes, None]:
+    async def body() -> AsyncGenerator[bytes]:
         yield rest
 
     return Entity(content_of(header.fields), body)

@@ -4,8 +4,6 @@ S/MIME (RFC 8551), PGP/MIME (RFC 3156), DKIM (RFC 6376) and ARC (RFC 8617) are r
 types. `BodyScan` also finds OpenPGP blocks in the text, and signed parts inside an unsigned message.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ A sink may have made the new body from the signed content (`Message.entity`), or
 The whole of a multipart/signed is recognised by its delimiter, which cannot occur in its parts (RFC 2046 section 5.1).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
@@ -22,7 +20,7 @@ from smtp_edge.sinks.message.mime import PieceKind, Walker
 from smtp_edge.sinks.message.protected_mime import Entity, first_part
 from smtp_edge.sinks.message.protection import ProtectedError
 
-OpenBody = Callable[[], AsyncGenerator[bytes, None]]
+OpenBody = Callable[[], AsyncGenerator[bytes]]
 """Yields a body in chunks, without stuffed dots."""
 SAMPLE_BYTES = 60
 """An S/MIME object is recognised by this many of its first bytes. They include its length, and fit a line of base64."""

@@ -4,8 +4,6 @@ It supports what `cryptography` does: detached RSA and EC signatures with SHA-25
 RSA keys. It verifies nothing.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -9,8 +9,6 @@ Processes are named for people: `relay A`, `smart host C`. Each node knows every
 and keeps its queue under `directory`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -3,8 +3,6 @@
 A cut closes open connections and refuses new ones. The forwarders run in their own thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

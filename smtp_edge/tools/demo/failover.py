@@ -10,8 +10,6 @@
 While the fastest smart host is dead, the demo lowers the load and says so, because the others take only 60 msg/s.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -8,8 +8,6 @@ A duplicate at an exit (RFC 1047) happens when the sender never sees the reply t
 the receiver or the connection died between the final dot and the reply.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections import Counter, defaultdict

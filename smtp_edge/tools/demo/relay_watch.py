@@ -4,8 +4,6 @@ The demo uses this for the live table, the time to reroute, and the causes of du
 to decide whether mail arrived.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable, Mapping

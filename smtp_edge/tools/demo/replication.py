@@ -12,8 +12,6 @@ change was applied twice.
 Both databases are SQLite. For PostgreSQL only the setting `database` would differ.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Runs a scene of the demo in a folder, until it has ended or the operator stops it."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sqlite3

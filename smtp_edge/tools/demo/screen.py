@@ -3,8 +3,6 @@
 The narration (`say`) is the same in both. The table has a row for each node and next hop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Mapping, Sequence
@@ -122,7 +120,7 @@ def format_routes(view: pb.RouteEntry, columns: Sequence[str]) -> list[str]:
     """Format some columns of a routing table as lines of text."""
     rows = [columns, *(_list_cells(hop, columns) for hop in view.next_hops)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
 
 
 def _list_cells(hop: pb.NextHop, columns: Sequence[str] = COLUMNS) -> tuple[str, ...]:

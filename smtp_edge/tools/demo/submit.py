@@ -5,8 +5,6 @@ If the node dies between the final dot and its reply, the client cannot know the
 sends the message again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random
@@ -205,7 +203,7 @@ class Submitter:
             may_have_arrived = True
             session.send(stuff(message))
             code, _ = session.getreply()
-        except (OSError, smtplib.SMTPException):
+        except OSError, smtplib.SMTPException:
             connections.drop(relay)
             return "doubt" if may_have_arrived else "refused"
         return "accepted" if code == 250 else "refused"

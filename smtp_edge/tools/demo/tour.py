@@ -3,8 +3,6 @@
 Each fault gets a batch of messages of its own. What the scene says about their way comes from the providers' records.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

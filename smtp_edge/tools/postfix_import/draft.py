@@ -1,7 +1,5 @@
 """Collects the sections and files of the node that is being imported, and formats the sections as commented TOML."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import textwrap

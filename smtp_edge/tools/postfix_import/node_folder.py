@@ -1,7 +1,5 @@
 """Writes the result of an import into the folder of a node, and checks it as `smtpmesh check-config` does."""
 
-from __future__ import annotations
-
 import os
 import stat
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 The report shows names and reasons, but never the value of a parameter, because values may contain passwords.
 """
 
-from __future__ import annotations
-
 import enum
 import textwrap
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The import runs as root, so its own check of the result succeeds even if the service could not start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Translates a whole Postfix instance into the sections and files of a node, and a report about each parameter."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from smtp_edge.tools.postfix_import.draft import Draft

@@ -1,7 +1,5 @@
 """Lists the calls of a sandbox with their arguments. None of them runs a command or names a file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated
 

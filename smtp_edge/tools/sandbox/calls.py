@@ -1,7 +1,5 @@
 """Turns the requests of commands and HTTP clients into calls of `SmtpCluster`, and the results into JSON values."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -4,8 +4,6 @@ The socket has an abstract address (unix(7)), so it ends with its process and le
 address has no permissions, so each end checks the user of the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -57,7 +55,7 @@ def call_sandbox(name: str, method: str, **arguments: object) -> dict[str, Any]:
             connection.sendall(encode({"method": method, "arguments": arguments}))
             with connection.makefile("rb") as lines:
                 return dict(json.loads(lines.readline()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise NoSandbox(f"the sandbox {name} has ended") from None
 
 

@@ -1,7 +1,5 @@
 """Describes the sandbox's messages and listeners, as JSON objects and as lines of text."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from typing import Any

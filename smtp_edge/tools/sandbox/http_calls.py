@@ -3,8 +3,6 @@
 The body is a JSON object with the arguments, or empty. The answer is the object that the command prints with --json.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """Serves the mail that the stand-ins have got to the console's view Mail, as `GET inbox`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict
 from typing import Any

@@ -3,8 +3,6 @@
 This module is quick to import, so the ports are open long before the cluster is ready, and early clients wait there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -5,8 +5,6 @@ So its shared addresses outlast a killed node, and the nodes stay on loopback wh
 ends with this process, even a killed one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -136,7 +134,7 @@ class Sandbox:
             try:
                 address = self._cluster.node(node).listener(listener or next(iter(self._ports.listeners), ""))
                 node_reader, node_writer = await asyncio.open_connection(*address)
-            except (ClusterError, OSError):
+            except ClusterError, OSError:
                 writer.write(b"421 4.3.2 No node of the sandbox accepts mail at this port\r\n")
                 return
             # A script that only waits for the port to open sends nothing, and so does not count as a client.

@@ -4,8 +4,6 @@
 for another host, which defeats DNS rebinding, and a request from a page of another origin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import secrets

@@ -1,7 +1,5 @@
 """Says what somebody at the console can do about a finding: links to prepared views, and the manual's entry."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ The browser names a call of `CALLS`, and sends the fields of its request as JSON
 as they do for a command.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import secrets

@@ -1,7 +1,5 @@
 """Adds up the nodes' series to what the console's charts show for each provider. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

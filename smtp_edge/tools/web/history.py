@@ -1,7 +1,5 @@
 """Prepares the stored outages and the availability of providers for the console. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

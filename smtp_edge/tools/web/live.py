@@ -1,7 +1,5 @@
 """Polls the cluster regularly, keeps the state that every view of the console gets, and notifies open pages."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

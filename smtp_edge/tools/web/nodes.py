@@ -1,14 +1,12 @@
 """Makes the console's admin calls at all nodes without blocking, and names the nodes that did not answer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from google.protobuf.message import Message
 
-from smtp_edge.admin.client.answers import Failure, NodeAnswer, T, describe_missing
+from smtp_edge.admin.client.answers import Failure, NodeAnswer, describe_missing
 from smtp_edge.admin.client.cluster import Ask, Cluster
 
 Json = dict[str, Any]
@@ -28,14 +26,14 @@ class Nodes:
         """Return the same nodes, which record changes under the name of a user of the console."""
         return Nodes(self.cluster.act_for(user))
 
-    async def ask(self, ask: Ask[T], names: Sequence[str] = ()) -> Sequence[NodeAnswer[T]]:
+    async def ask[T](self, ask: Ask[T], names: Sequence[str] = ()) -> Sequence[NodeAnswer[T]]:
         """Call `ask` for each named node, or for all nodes if none is named.
 
         Raises RequestError if the request is not valid.
         """
         return check_answers(await asyncio.to_thread(self.cluster.ask, ask, nodes=names))
 
-    async def ask_one(self, name: str, ask: Ask[T]) -> T:
+    async def ask_one[T](self, name: str, ask: Ask[T]) -> T:
         """Call `ask` for one node, and return its result. Raises RequestError if there is none."""
         answer, *_ = await asyncio.to_thread(self.cluster.ask, ask, nodes=[name])
         if answer.failure in (Failure.REFUSED, Failure.ABSENT):
@@ -45,7 +43,7 @@ class Nodes:
         return answer.value
 
 
-def check_answers(answers: Sequence[NodeAnswer[T]]) -> Sequence[NodeAnswer[T]]:
+def check_answers[T](answers: Sequence[NodeAnswer[T]]) -> Sequence[NodeAnswer[T]]:
     """Return the answers. Raises RequestError if no node answered and one refused the request as invalid."""
     refusal = next((answer.reason for answer in answers if answer.failure is Failure.REFUSED), None)
     if refusal is not None and all(answer.failure is not None for answer in answers):

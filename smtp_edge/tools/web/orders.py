@@ -4,8 +4,6 @@
 does the work, as it does for the commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Mapping, Sequence
@@ -79,7 +77,8 @@ class QueueOrders:
         plans[ticket] = _Waiting(plan, names)
         if len(plans) > PLANS_MAX:
             del plans[next(iter(plans))]
-        shown = _convert_change(plan) | {"ticket": ticket}
+        shown = _convert_change(plan)
+        shown["ticket"] = ticket
         gone = len(selection.deliveries) - shown["total"] - sum(done.unfit for done in list_values(plan.answers))
         if gone > 0 and not shown["missing"]:
             shown["notes"].append(describe_gone(gone))

@@ -15,8 +15,6 @@ Queries and orders answer with `{"result": ...}`, or with `{"error": TEXT}` for 
 than the user who runs the command, because nodes check each order as they check commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -24,7 +22,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 import structlog
@@ -48,7 +46,6 @@ log = structlog.get_logger()
 
 VISITOR = ContextVar[Visitor]("visitor")
 """The visitor whose request is being handled."""
-Body = TypeVar("Body")
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 STATIC = Path(__file__).with_name("static")
@@ -242,7 +239,7 @@ async def _stream_pages(live: LivePage, gate: Gate, request: web.Request) -> web
     return stream
 
 
-async def _read(request: web.Request, kind: type[Body]) -> Body:
+async def _read[Body](request: web.Request, kind: type[Body]) -> Body:
     """Parse the body of an order. It must be declared as JSON, which an HTML form of another page cannot do."""
     if request.content_type != "application/json":
         raise web.HTTPBadRequest(text="an order must be application/json")

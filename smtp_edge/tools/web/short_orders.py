@@ -1,7 +1,5 @@
 """Translates `POST order` and `POST sender`, which scripts use, into the admin calls that the buttons make."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Literal
 

@@ -18,8 +18,6 @@ With --earlier, Postfix is left out. Instead none, one or both of the relays at 
 The command exits with 1 if a message arrived twice, or is missing after 45 s in which nothing has arrived.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -6,8 +6,6 @@ All members have an account that allows 14 messages a second and answers in 0.2 
 alike: first 3 messages a second, and then 20. A hundred members need about four minutes of processor time.
 """
 
-from __future__ import annotations
-
 import argparse
 from unittest import mock
 

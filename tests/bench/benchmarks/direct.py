@@ -27,8 +27,6 @@ DKIM, a sender limit and delivery events a new sender and a new domain with ever
 The exit status is 1 if a bar is missed. Everything runs in a network namespace of its own. Needs root and Postfix.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

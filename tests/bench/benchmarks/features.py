@@ -8,8 +8,6 @@ twelve times as much. `--short` takes a tenth of the sizes and, without a patter
 Debian's postfix and postfix-pcre.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import contextlib

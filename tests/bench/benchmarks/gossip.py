@@ -10,8 +10,6 @@ session given up, or a member told as lost, that was neither starved, frozen nor
 Cells are measured side by side on all processors.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import multiprocessing

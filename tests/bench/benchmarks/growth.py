@@ -12,8 +12,6 @@
 CPU time is that of all nodes, and of the database if there is one. `--queue` applies to list, hold and kill.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

@@ -15,8 +15,6 @@ and of blocklists shortened alike. One that the client sees is played for seven 
 docs/performance.md has the sources, and says what is assumed.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -8,8 +8,6 @@ processor time, so other programs disturb it less. The case `relay` has no sink,
 The sinks that never see a message's content are left out. All servers that the sinks call are stand-ins on loopback.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -31,8 +31,6 @@ limits count in full, although relays keep a margin of 6 %. Mail is stranded if 
 nothing was delivered. The command exits with 1 if mail was lost, bounced or stranded.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

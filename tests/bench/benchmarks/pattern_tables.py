@@ -6,8 +6,6 @@ Each message has other words, which the rules share. The time includes that of b
 that of reading the table. It needs postfix and postfix-pcre. It fails if a row needs over half of Postfix's time.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

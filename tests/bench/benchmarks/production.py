@@ -41,8 +41,6 @@ The queue for `waiting:N` is filled once, and takes 1.5 KB for each message. A n
 if the mail had arrived there. Each round works on a copy.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

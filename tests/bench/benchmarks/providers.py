@@ -17,8 +17,6 @@ again, and gets the same burst: that is the row `smtpmesh, restarted`.
 The command exits with 1 if a message was lost or arrived twice.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -8,8 +8,6 @@ smart host that is not there, for memory at rest, and with one that takes everyt
 the process. The queue's file is not in the page cache at a start, the program is.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

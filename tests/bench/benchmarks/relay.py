@@ -17,15 +17,12 @@ under strace. The limits are what generator and sink do without a relay (`CPU ms
 can sync.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import itertools
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from tests.bench.lab import bars
 from tests.bench.lab.figures import percentile, table
@@ -48,7 +45,6 @@ from tests.bench.lab.relays.scores import (
 from tests.bench.lab.relays.trial import Score, Trial, count_syncs, measure_limit, play
 from tests.support.processes.releases import RELEASES, unpack_release
 
-T = TypeVar("T")
 OTHERS = {contender.name: contender for contender in (DEFAULT_POSTFIX, TUNED_POSTFIX)}
 OWN = "smtpmesh"
 DEFAULT = ",".join((OWN, DEFAULT_POSTFIX.name, TUNED_POSTFIX.name))
@@ -101,7 +97,7 @@ def parse_arguments(words: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args([*words, *QUICK]) if arguments.quick else arguments
 
 
-def listed(parse: Callable[[str], T]) -> Callable[[str], list[T]]:
+def listed[T](parse: Callable[[str], T]) -> Callable[[str], list[T]]:
     """Words with commas between them."""
 
     def split(text: str) -> list[T]:

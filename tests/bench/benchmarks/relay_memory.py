@@ -6,8 +6,6 @@ Most of it is code, and a node imports only what its configuration needs. Pages 
 processes that use them share them. The bar is for the node that `smtpmesh init --smart-host` makes.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -11,8 +11,6 @@ Throughput is that of the middle: between a fifth and four fifths of all arrival
 first relay until the last message has arrived.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

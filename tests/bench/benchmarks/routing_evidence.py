@@ -16,8 +16,6 @@ failure; what has not arrived at the end is as late as it is old, so a strategy 
 fast. Undelivered is what was submitted up to 5 s before the end and is not there at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -9,8 +9,6 @@ a better scenario, or should be deleted. It also exits with 1 if a patch no long
 results in `rules.md` differs from the list.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

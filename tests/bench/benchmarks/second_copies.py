@@ -7,8 +7,6 @@ all. Fewer than three nodes keep one copy in both cases. With `--release`, the l
 Needs root and Debian's postfix.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -18,8 +18,6 @@ The exit status is 1 if a ratio of this checkout is above 1.2, or above 1.5 at t
 Needs root and Postfix's smtp-source and smtp-sink.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

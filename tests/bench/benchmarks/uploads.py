@@ -10,8 +10,6 @@ counted. The exit status is 1 if this checkout has kept anything.
 Needs root, Postfix's smtp-sink, and one and a half times the size of all requests on the disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

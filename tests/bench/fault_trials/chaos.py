@@ -15,8 +15,6 @@ takes its last counts along). The folder is then kept, with logs, queues, `fault
 the fault and the cause of each duplicate. Needs root, for network namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -8,8 +8,6 @@ behind): must be none; doubles: messages that arrived twice because nobody could
 table says how often a message stood in each row of tests/faults/crash_points.md when the relay was killed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -15,8 +15,6 @@ From `--first 4000000` on, `copies` is "auto", clusters shrink and grow again, a
 `--plant` puts known bugs back, one at a time, and prints after how many seeds the search finds each.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -47,7 +45,7 @@ def try_seed(seed: int) -> tuple[int, Trial]:
     return seed, plan_experiment(seed).run()
 
 
-def search(first: int, seeds: int | None, minutes: float, processes: int) -> Generator[tuple[int, Trial], None, None]:
+def search(first: int, seeds: int | None, minutes: float, processes: int) -> Generator[tuple[int, Trial]]:
     """Run seeds in order, until their number or the time is used up."""
     numbers = itertools.islice(itertools.count(first), seeds)
     until = time.monotonic() + 60 * minutes

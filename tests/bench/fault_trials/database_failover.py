@@ -16,8 +16,6 @@ whose commits that relay has reported as lost, in its log and in a finding. Dupl
 Needs root, for network namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -9,8 +9,6 @@ working host at most 1.5 times as late as with 10 dead ones, `check-config` and 
 better, and a second for `smtpmesh health`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

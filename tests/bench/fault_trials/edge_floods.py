@@ -11,8 +11,6 @@ The bars: the bystander's mail is all taken; memory grows by no more than `Flood
 session and no spool file left a moment after. Latencies are figures, not bars: attackers and relay share the cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

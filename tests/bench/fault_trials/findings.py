@@ -10,8 +10,6 @@ its seed. The exit code is then 1, and also if a fault has three findings at onc
 `--plant` puts small bugs into the judge, one at a time, and prints the first seed that finds each.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -11,8 +11,6 @@ The exit status is 1 unless, for each kind, the 95th percentile of other mail's 
 the server, all mail leaves after the thaw, and SIGTERM ends the relay in time while the server is frozen again.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -8,8 +8,6 @@ Times are differences of CLOCK_MONOTONIC readings in two processes of this machi
 All nodes share this machine's processors, named in the first line: many nodes on few of them show the machine too.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -17,8 +17,6 @@ much of that mail the first provider took, and `back` the time after the fault u
 bars. The exit status is 1 if one is missed, and 2 if the set-up broke or the row without a fault was late.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math
@@ -201,7 +199,7 @@ async def play_providers(site: Site, arguments: argparse.Namespace) -> int:
     ports = [node.relay.port for node in nodes]
     spans = await asyncio.gather(*(drive(case, lane, ports, arguments) for case, lane in lanes.items()))
     await wait_delivered(list(lanes.values()), arguments.wait_s)
-    status = show([HEADING, *map(judge, lanes, lanes.values(), spans)])
+    status = show([HEADING, *map(judge, lanes, lanes.values(), spans, strict=False)])
     if not all(message.accepted for lane in lanes.values() for message in lane.messages.values()):
         raise RelayError("a relay did not accept some mail")
     calm = next(iter(lanes.values())).list_offered(spans[0])

@@ -6,8 +6,6 @@
 A failure is shrunk and printed with its steps, and the exit code is then 1. The same seed and factor replay it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -15,8 +15,6 @@ Each mutant that survives is printed. It needs a test, unless it behaves as the 
 can go. The exit code is 1 if more than a tenth survive.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import gc

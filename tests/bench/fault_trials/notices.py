@@ -70,8 +70,6 @@ blame the message, or since the third refusal in a row.
 The exit status is 1 if anything is wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

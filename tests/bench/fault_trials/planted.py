@@ -7,8 +7,6 @@ It takes about three minutes. The exit code is 1 if a bug goes unnoticed, or if 
 `bench custody --plant NAME` and `bench findings --plant NAME` search for another seed that finds a bug.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

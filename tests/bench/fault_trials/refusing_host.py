@@ -9,8 +9,6 @@ mail has been taken by the others `AFTER_S` after the last message came, and non
 `--replies` names other replies; all 72 cells take a quarter of an hour.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -10,8 +10,6 @@ others the same command is started again. Random instants, from a seed that is p
 process was killed between the receiver's note and the relay's record of its 250 (docs/delivery-guarantees.md).
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -9,8 +9,6 @@ silent, or the mesh is partitioned. Each failure lasts 5 s to 10 min, so several
 does, and then the queues must become empty.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import random

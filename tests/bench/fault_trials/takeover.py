@@ -13,8 +13,6 @@ With `--clocks` the clock of relay B is an hour fast and that of relay C an hour
 With `--folder` logs and ledgers stay there.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import signal

@@ -7,8 +7,6 @@ end without a traceback and with little output. A refusal must come within 2 s o
 command that has read its file may end without reaching one.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -6,8 +6,6 @@
 An input is used both as a message and as the body of a response. tests/bench/lab/fuzzing.py describes a run.
 """
 
-from __future__ import annotations
-
 import email
 import email.utils
 from datetime import UTC, datetime

@@ -6,8 +6,6 @@
 tests/bench/lab/fuzzing.py describes a run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import tempfile
@@ -38,7 +36,7 @@ def one_input(data: bytes) -> None:
     began = time.thread_time()
     try:
         answer = loop.run_until_complete(service._answer(_parse(data), None, "192.0.2.1"))
-    except (RefusedError, ValueError, RecursionError):
+    except RefusedError, ValueError, RecursionError:
         answer = None
     assert answer in (None, CHECKED), "a stranger was answered"
     assert time.thread_time() - began < LOOP_S_MAX

@@ -7,8 +7,6 @@ An input is the next hop's reply, the ENVID, the ORCPT and the message, separate
 describes the run and its findings.
 """
 
-from __future__ import annotations
-
 import email
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

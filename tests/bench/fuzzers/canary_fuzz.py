@@ -6,8 +6,6 @@
 Each input is read both as a message and as a report. tests/bench/lab/fuzzing.py describes a run.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.bench.lab.fuzzing import Target, main

@@ -6,8 +6,6 @@
 An input is a message. tests/bench/lab/fuzzing.py describes the run and its findings.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.bench.lab.fuzzing import Target, main

@@ -7,8 +7,6 @@ This is `session_fuzz` with a client that is always such a device. The corpus be
 are compared with Postfix. How a run goes, and what becomes of findings: tests/bench/lab/fuzzing.py.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -6,8 +6,6 @@ A value that differs from that of the last release is a finding. `postmap` is as
 keys that fit on a line. Where both releases differ from it, that is only counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

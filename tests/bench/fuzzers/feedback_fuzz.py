@@ -7,8 +7,6 @@ Each input is read as a request of every format, and as a message. tests/bench/l
 findings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

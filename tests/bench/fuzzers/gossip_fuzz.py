@@ -6,8 +6,6 @@
 The corpus begins with real frames. How a run goes, and what becomes of findings: tests/bench/lab/fuzzing.py.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 
@@ -36,7 +34,7 @@ def one_input(data: bytes) -> None:
         frame = decode_frame(pb.Frame.FromString(data[1:]))
         if frame is not None:
             encode_frame(frame)
-    except (DecodeError, WireError):
+    except DecodeError, WireError:
         pass
     try:
         decode_record(data[1:], b"")

@@ -6,8 +6,6 @@
 An input is used both as JSON and as a raw message. tests/bench/lab/fuzzing.py describes a run.
 """
 
-from __future__ import annotations
-
 import email
 import io
 from pathlib import Path

@@ -6,8 +6,6 @@ The first run installs Schemathesis into an environment of its own. Exits with 1
 a bug.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -5,8 +5,6 @@
 It needs root and Postfix. The exit code is 1 if the two differ in a way that odd_sessions.md does not list.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections import Counter

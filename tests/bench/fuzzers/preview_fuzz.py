@@ -6,8 +6,6 @@
 An input is a message. tests/bench/lab/fuzzing.py describes a run.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.bench.lab.fuzzing import Target, main

@@ -6,8 +6,6 @@
 An input is a phrase on the first line and a reply on the others. tests/bench/lab/fuzzing.py describes a run.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.bench.lab.fuzzing import Target, main

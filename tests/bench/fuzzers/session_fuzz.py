@@ -7,8 +7,6 @@ The corpus begins with what the dialogues of tests/dialogs say. How a run goes, 
 tests/bench/lab/fuzzing.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import lru_cache
 from pathlib import Path

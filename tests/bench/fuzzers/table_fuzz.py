@@ -6,8 +6,6 @@
 How a run goes, and what becomes of findings: tests/bench/lab/fuzzing.py.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A table of measured figures beside the bars that they should reach; what misses its bar is marked."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A provider whose rolling quota has room for a message now and then."""
 
-from __future__ import annotations
-
 import threading
 
 from tests.support.servers.keeper import Keeper

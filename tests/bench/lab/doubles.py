@@ -3,8 +3,6 @@
 Their logs can be kept, too.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext

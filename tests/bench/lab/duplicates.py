@@ -6,8 +6,6 @@ the `attempt` lines of the logs, and on the record of the faults. The causes and
 simulation's audit, which cannot look into real relays.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -1,7 +1,5 @@
 """Medians with spread, and tables, for people."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

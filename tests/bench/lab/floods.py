@@ -6,8 +6,6 @@ prints one line of JSON: connections made, and the codes that were heard. They c
 `PER_ADDRESS` from each address, so that the bounds per client do not end an attack before it is one.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -226,7 +224,7 @@ class Swarm:
         self.report.connections += 1
         try:
             await self._attack(link)
-        except (OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             self.report.cut_off += 1
             with contextlib.suppress(OSError):  # a farewell that is there already
                 await link.listen()

@@ -4,8 +4,6 @@ atheris is no dependency of the project: it is fetched into a folder of its own 
 finding is a file; `--replay` runs it alone, with the traceback, and needs no atheris.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import os

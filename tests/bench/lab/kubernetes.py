@@ -4,8 +4,6 @@ The host's network, mounts and kernel settings stay as they are. The kubelet see
 groups below one that is made for the run. All processes end with the PID namespace. Nothing enforces NetworkPolicies.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

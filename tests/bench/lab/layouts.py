@@ -5,8 +5,6 @@ hosts are the exit of several relays. The optimum comes from the true capacities
 No code of the router takes part in it.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

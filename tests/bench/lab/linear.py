@@ -1,7 +1,5 @@
 """Linear programs solved by HiGHS, without its banner."""
 
-from __future__ import annotations
-
 import os
 import sys
 

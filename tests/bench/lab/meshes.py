@@ -6,8 +6,6 @@ its own. The capacity is the largest load, in the clients' proportions, that a l
 whole; what a way carries is its speed less what it loses.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Mapping

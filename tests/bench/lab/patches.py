@@ -3,7 +3,6 @@
 Only benches use patches. No test does, so that restructuring the code breaks no test.
 """
 
-from __future__ import annotations
 import __future__
 
 import inspect

@@ -5,8 +5,6 @@ simulator, so that they also run on the source of another commit. Each function 
 returns it before it has run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

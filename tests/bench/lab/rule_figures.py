@@ -1,7 +1,5 @@
 """Runs a scenario of `rule_scenarios.py`, and measures it. This also works with the simulators of earlier releases."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable
 from unittest import mock

@@ -1,7 +1,5 @@
 """Lists the rules of the router, each with the patch that removes it and with its scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A scenario declares its cluster, its mail and its faults, and returns the `Span` of the mail that is measured.
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Silence for benchmarks of meshes in virtual time."""
 
-from __future__ import annotations
-
 import structlog
 
 

@@ -1,7 +1,5 @@
 """Decides whether a figure of `bench scorecard` has changed by more than chance, and whether a loss is accepted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from statistics import median
 from typing import Annotated, Literal

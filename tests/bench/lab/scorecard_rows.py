@@ -4,8 +4,6 @@ It reads a JSON list of pairs of a row and a seed, and prints a list of their fi
 feature for gets null.
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Small servers of each kind that a relay depends on. All of them agree to everything, and can be frozen together."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

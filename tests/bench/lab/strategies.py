@@ -10,8 +10,6 @@ All of them see what the engine sees (states, distances, backlogs, traces) and b
 does it for everybody. None but backpressure sends mail to where it was, or farther from the exits.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

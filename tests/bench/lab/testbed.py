@@ -5,8 +5,6 @@ connections to each relay's mesh port, so that it can lose replies, and those to
 for delivery events.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ Each recipient has an address of its own. A message has up to three recipients i
 The smart host defers some recipients until the faults are over, so that old mail meets every fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
@@ -172,7 +170,7 @@ async def submit(ledger: Ledger, host: str, port: int, sender: str, recipients: 
             ledger.bulk.append((began, time.time()))
     except aiosmtplib.SMTPDataError:
         ledger.refused.update(recipients)
-    except (aiosmtplib.SMTPException, OSError):
+    except aiosmtplib.SMTPException, OSError:
         pass  # the client still owns the message, which may or may not arrive
     finally:
         client.close()

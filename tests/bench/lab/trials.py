@@ -4,8 +4,6 @@ A false loss is a declaration, by any member, about one that was neither dead no
 restarted is healthy again `VERDICT_S` after it woke or was ready: verdicts on their way until then were true.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from dataclasses import dataclass, field

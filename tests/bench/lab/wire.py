@@ -4,8 +4,6 @@ The wire is a tun device in each namespace, and the event loop carries the packe
 which a small kernel may lack. The wire does not limit the bandwidth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

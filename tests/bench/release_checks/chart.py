@@ -19,8 +19,6 @@ cert-manager and the Prometheus Operator do not run: their kinds are declared wi
 Secret that cert-manager would.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import contextlib

@@ -15,8 +15,6 @@ With --routing-only, what the admin service shows may differ, and so may the adv
 The records stay in `build/decisions`. The exit code is 1 if one of them differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -166,7 +164,7 @@ def describe_difference(before: Sequence[str], after: Sequence[str]) -> str:
     pairs = itertools.zip_longest(before, after, fillvalue="")
     for number, (old, new) in enumerate(pairs, 1):
         if old != new:
-            equal_count = len(list(itertools.takewhile(bool, map(str.__eq__, old, new))))
+            equal_count = len(list(itertools.takewhile(bool, map(str.__eq__, old, new, strict=False))))
             start = max(0, equal_count - SHOWN_CHARACTERS_MAX // 2)
             shown = slice(start, start + SHOWN_CHARACTERS_MAX)
             return f"differs from line {number}\n  - {old[shown]}\n  + {new[shown]}"

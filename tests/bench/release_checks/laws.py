@@ -12,8 +12,6 @@ quota. The law `bounces` plays a provider's caps and outages in any words. It al
 bounced under each of its exceptions, and how long the bounces of bad mail have taken on those days.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -9,8 +9,6 @@ gets everyday mail, in the closed network that `postfix_trial.py` describes. If 
 differences are printed below what was not taken, and you have to judge whether that explains them.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import tempfile

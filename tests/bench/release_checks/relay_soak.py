@@ -8,8 +8,6 @@ answers. `answered` is from MAIL to the 250, `through` from MAIL to the receiver
 quarter and of the first differ by no more than the bound. Memory is of all processes of the relay.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import sys

@@ -15,8 +15,6 @@ with its figures in `scorecard_first.json`, which `--store` writes when the row 
 below `.venv`, so a second run takes half as long.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -4,7 +4,7 @@
 
     wheel, git   pip installs from the wheel or a git URL; then a message, the console's charts and `docs` are tried
     debian       the packages under systemd: install, remove and install, purge, and an upgrade from the last release;
-                 and deploy/install.py in their place, also after its Python has been replaced
+                 and deploy/install.py in their place, also after the Python of the last release has been removed
     image        one container without a file, and its health check
     compose      deploy/compose/compose.yaml, with a smart host that stops
     chart        the Helm chart, with `bench chart`
@@ -12,8 +12,6 @@
 The trial needs root on Debian, and names the programs that it lacks. Only the builds use the network. Each part then
 runs in namespaces of its own, so nothing is installed or started on the machine itself.
 """
-
-from __future__ import annotations
 
 import argparse
 import contextlib
@@ -36,11 +34,10 @@ from playwright.sync_api import expect, sync_playwright
 
 from deploy import release
 from deploy.release import PARTS, Build
-from deploy.tasks import programs
 from deploy.version import ROOT
 from tests.bench.lab import kubernetes
 from tests.bench.lab.kubernetes import WAIT_S, TrialError, run, wait_for
-from tests.bench.release_checks.upgrade import APT, VENV, WAYS, Machine, make_machine
+from tests.bench.release_checks.upgrade import APT, WAYS, Machine, make_machine
 from tests.support.processes.releases import RELEASES
 
 CONSOLE = "http://127.0.0.1:8025/"
@@ -55,9 +52,9 @@ PROGRAMS = {
     "chart": (),
 }
 SYSTEM = ("systemd", "systemd-sysv", "dbus", "python3-venv", "procps", "iproute2")
-"""The packages of the machine on which ours are installed."""
-NEXT_PYTHON = "next-python"
-"""The folder in the cache with a newer Python than Debian's. A commit's libraries for it are in its own folder."""
+"""The packages of the machine on which ours are installed. Debian's Python is for the last release."""
+LAST_RELEASE = f"release-{RELEASES[-1]}"
+"""The folder in the cache with the `source`, the `packages` and the `wheels` of the last release."""
 CONTAINERS_CONF = """[containers]
 default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
 [engine]
@@ -116,7 +113,7 @@ def try_pip(build: Build, way: str) -> None:
     os.environ.update(PIP_NO_INDEX="1", PIP_FIND_LINKS=str(build.provide_wheels()), PIP_CONFIG_FILE=os.devnull)
     with make_machine(build.cache) as machine:
         links = f"ln -s {build.provide('python')} release && ln -s {build.provide('source')} new"
-        machine.run(f"cd $(mktemp -d) && {links} && {VENV} && {WAYS[way].upgrade}")
+        machine.run(f"cd $(mktemp -d) && {links} && {WAYS[way].upgrade}")
         machine = Machine(machine.pid, Path("/opt"))
         check(f"pip installs {build.version}", machine.run("smtpmesh version") == f"smtpmesh {build.version}\n")
         check("`docs` shows a page", "Firewall" in machine.run("smtpmesh docs install"))
@@ -204,6 +201,7 @@ def try_debian(build: Build) -> None:
     packages = "/mnt" / build.provide("debian").relative_to(build.cache)
     wheels = "/mnt" / build.provide_wheels().relative_to(build.cache)
     source = "/mnt" / build.provide("source").relative_to(build.cache)
+    last = Path("/mnt", LAST_RELEASE)
     installer = f"PIP_NO_INDEX=1 PIP_FIND_LINKS={wheels} /usr/bin/python3 {source}/deploy/install.py"
     with boot(build) as server:
         server.install(packages)
@@ -214,9 +212,10 @@ def try_debian(build: Build) -> None:
         try_removal(server, packages)
         try_sendmail(server, packages)
     with boot(build) as server:
-        server.install(Path("/mnt", RELEASES[-1]))
+        server.install(last / "packages")
         server.create_node()
         pid = server.show("MainPID")
+        try_without_python(server, packages)
         server.install(packages)
         server.check_restarted(pid, f"an upgrade from {RELEASES[-1]} restarts the node")
         check(f"it runs {build.version}", json.loads(server.run("smtpmesh status --json"))["version"] == build.version)
@@ -225,12 +224,25 @@ def try_debian(build: Build) -> None:
         server.run("systemctl stop smtpmesh")
         server.install(packages, "smtpmesh_*.deb --reinstall")
         check("an upgrade leaves a stopped node stopped", server.show("ActiveState") == "inactive")
+        server.install(last / "packages", "smtpmesh_*.deb --allow-downgrades")
+        server.run("systemctl start smtpmesh && smtpmesh status --wait")
+        check("the last release runs again after a rollback", build.version not in server.run("smtpmesh version"))
         check("the installer refuses beside the package", "Debian package" in server.run(f"! {installer} 2>&1"))
     with boot(build) as server:
         try_installer(server, installer)
     with boot(build) as server:
-        server.run(installer)
-        try_next_python(server, source, "/mnt" / (build.folder / NEXT_PYTHON).relative_to(build.cache))
+        server.run(f"PIP_NO_INDEX=1 PIP_FIND_LINKS={last}/wheels /usr/bin/python3 {last}/source/deploy/install.py")
+        try_next_python(server, installer.replace("/usr/bin/python3", "python3"))
+
+
+def try_without_python(server: Server, packages: Path) -> None:
+    """Try to upgrade the package of a server that lacks the new one's Python."""
+    version = server.run("smtpmesh version")
+    server.run(f"mv {release.OWN_PYTHON} /opt/absent")
+    said = server.run(f"! {APT} {packages}/smtpmesh_*.deb 2>&1")
+    check("without its Python, the package says so", "smtpmesh needs python3" in said)
+    check("the installed one stays", server.run("smtpmesh version") == version and server.count_waiting() == 2)
+    server.run(f"mv /opt/absent {release.OWN_PYTHON}")
 
 
 def try_installer(server: Server, installer: str) -> None:
@@ -258,14 +270,13 @@ def try_installer(server: Server, installer: str) -> None:
     check(f"the manual's commands remove everything{left}", not left)
 
 
-def try_next_python(server: Server, source: Path, wheels: Path) -> None:
+def try_next_python(server: Server, installer: str) -> None:
     """Replace the Python of a service that has waiting mail, as a new release of Linux does, and install again."""
     server.create_node()
     server.run("apt-get purge -y -qq 'python3*' 'libpython3*' && ! test -e /usr/bin/python3")
     server.run("! systemctl restart smtpmesh")
     check("without its Python, the service cannot start", not is_listening(25))
-    server.run(f"cp -a /mnt/{NEXT_PYTHON} /opt/python")
-    server.run(f"PIP_NO_INDEX=1 PIP_FIND_LINKS={wheels} /opt/python/bin/python3 {source}/deploy/install.py")
+    server.run(installer)
     section = (ROOT / "docs/upgrade.md").read_text("utf-8").partition("## Upgrade the operating system")[2]
     _installer, *commands = section.partition("```sh\n")[2].partition("```")[0].strip().splitlines()
     server.run(" && ".join(commands))
@@ -345,26 +356,22 @@ def try_sendmail(server: Server, packages: Path) -> None:
 def prepare_debian(build: Build) -> None:
     """Put a root with systemd and venv, the libraries, and the packages of the last release into the cache."""
     build.provide_wheels()
-    prepare_next_python(build)
     if not (build.cache / "server-root").exists():
         with release.completing(build.cache / "server-root") as root:
             release.bootstrap(root, *SYSTEM)
-    if not (build.cache / RELEASES[-1]).exists():
-        with release.completing(build.cache / RELEASES[-1]) as folder, tempfile.TemporaryDirectory() as source:
-            release.clone_commit(RELEASES[-1], Path(source))
-            release.run("env", "DPKG_DEB_COMPRESSOR_LEVEL=0", f"{source}/deploy/debian/build.sh", folder=folder)
+    if not (build.cache / LAST_RELEASE).exists():
+        with release.completing(build.cache / LAST_RELEASE) as folder:
+            prepare_last_release(folder)
 
 
-def prepare_next_python(build: Build) -> None:
-    """Put the newest Python, and the libraries for it, into the cache."""
-    if not (build.cache / NEXT_PYTHON).exists():
-        python = programs.install_newest_python() or sys.exit("micromamba cannot install a newer Python")
-        with release.completing(build.cache / NEXT_PYTHON) as folder:
-            shutil.copytree(Path(python).parents[1], folder, symlinks=True, dirs_exist_ok=True)
-    if not (build.folder / NEXT_PYTHON).exists():
-        locks = [build.provide("source") / f"deploy/requirements{name}.lock" for name in ("", "-build")]
-        with release.completing(build.folder / NEXT_PYTHON) as folder:
-            release.download_packages(folder, *locks, python=build.cache / NEXT_PYTHON / "bin/python3")
+def prepare_last_release(folder: Path) -> None:
+    """Put the source of the last release, its Debian packages and its libraries for Debian's Python into a folder."""
+    source = folder / "source"
+    release.clone_commit(RELEASES[-1], source)
+    (folder / "packages").mkdir()
+    release.run("env", "DPKG_DEB_COMPRESSOR_LEVEL=0", source / "deploy/debian/build.sh", folder=folder / "packages")
+    locks = [source / f"deploy/requirements{name}.lock" for name in ("", "-build")]
+    release.download_packages(folder / "wheels", *locks, python="/usr/bin/python3")
 
 
 # -- containers --------------------------------------------------------------------------------------------------------

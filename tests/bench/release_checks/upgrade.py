@@ -11,8 +11,6 @@ The trial needs root on Debian, and the full history. Each node has a throw-away
 nothing is installed on the machine itself. The trial starts and stops the nodes; `bench shipped` tests systemd.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
@@ -43,9 +41,13 @@ cp --remove-destination -L /etc/resolv.conf root/etc/
 exec chroot root sh -c 'echo mounted && exec cat'
 """
 """Mounts a copy of the root that keeps its changes in memory, and holds it until the standard input is closed."""
-VENV = "/usr/bin/python3 -m venv /opt/smtpmesh && ln -s /opt/smtpmesh/bin/smtpmesh /usr/local/bin/"
+PYTHON = Path(sys.executable).resolve()
+VENV = "{} -m venv --clear /opt/smtpmesh && ln -sf /opt/smtpmesh/bin/smtpmesh /usr/local/bin/"
+NEW_VENV = VENV.format(PYTHON)
+OLD_VENV = VENV.format("/usr/bin/python3")
+"""The last release ran under Debian's Python."""
 PIP = "/opt/smtpmesh/bin/pip install -q"
-OLD_BY_PIP = f"cd old && {PIP} --require-hashes -r deploy/requirements.lock && {PIP} --no-deps ."
+OLD_BY_PIP = f"{OLD_VENV} && cd old && {PIP} --require-hashes -r deploy/requirements.lock && {PIP} --no-deps ."
 APT = "apt-get install -y -qq --no-install-recommends"
 REMOVE_ADD_ONS = "apt-get remove -y -qq '?name(^postfix-)'"
 """apt may replace Postfix before it removes add-ons such as postfix-ldap, whose scripts then fail."""
@@ -62,14 +64,14 @@ class Way:
 
 WAYS = {
     "wheel": Way(
-        f"{VENV} && {OLD_BY_PIP}",
-        f"cd release && {PIP} --require-hashes -r requirements.lock && {PIP} --no-deps smtpmesh-*.whl",
+        OLD_BY_PIP,
+        f"{NEW_VENV} && cd release && {PIP} --require-hashes -r requirements.lock && {PIP} --no-deps smtpmesh-*.whl",
         OLD_BY_PIP,
     ),
-    "git URL": Way(f"{VENV} && {OLD_BY_PIP}", f'{PIP} "git+file://$PWD/new"', OLD_BY_PIP),
+    "git URL": Way(OLD_BY_PIP, f'{NEW_VENV} && {PIP} "git+file://$PWD/new"', OLD_BY_PIP),
     "Debian package": Way(
         f"cd old && deploy/debian/build.sh && {REMOVE_ADD_ONS} && {APT} ./smtpmesh*.deb",
-        f"cd release && {APT} ./smtpmesh*.deb",
+        f"ln -sf {PYTHON} /usr/local/bin/ && cd release && {APT} ./smtpmesh*.deb",
         f"cd old && {APT} --allow-downgrades ./smtpmesh*.deb",
     ),
 }

@@ -1,7 +1,5 @@
 """Builds the SMTP client, its parts and its targets from the few keys that a test cares about."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Verifies DKIM signatures with dkimpy, which shares no code with the signer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import dkim

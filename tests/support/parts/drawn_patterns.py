@@ -1,7 +1,5 @@
 """Draws `regexp:` and `pcre:` tables with every construct that engines read differently, and keys that they match."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

@@ -4,8 +4,6 @@ Whatever the bytes are, no exception may leave the machine, what it sends must b
 it keeps must be bounded and true: `Ordeal.check` says so after every step.
 """
 
-from __future__ import annotations
-
 import math
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """A listener with an acceptor that remembers, and a raw client that sees every reply."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,7 +1,5 @@
 """A certificate authority that serves one test on loopback, with an invitation and its token."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

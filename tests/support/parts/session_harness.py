@@ -5,8 +5,6 @@ source (nothing of the client's, nothing of an exception), no bug is logged, the
 do, what is accepted keeps the rules of envelope.py and the relay policy, and at the end nothing is kept or counted.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import itertools

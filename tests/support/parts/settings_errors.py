@@ -1,7 +1,5 @@
 """The check that a sink refuses bad settings with an explanation. A test and a fuzzer share it."""
 
-from __future__ import annotations
-
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.engine.bindings import BUILT_IN, load_bindings
 from smtp_edge.sinks.engine.chain import SinkError

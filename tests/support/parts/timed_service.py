@@ -1,7 +1,5 @@
 """A gossip service for tests that have no node to run its timer."""
 
-from __future__ import annotations
-
 import asyncio
 
 from gossip.transport.service import GossipService

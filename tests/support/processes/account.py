@@ -4,8 +4,6 @@ A control group of its own counts it (cgroup v1 `cpuacct` or v2). Where none can
 does: it misses processes whose parents did not wait for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -3,8 +3,6 @@
 Whatever is started here is ended here, by process id, on `close`. Every wait has a limit and says what it waited for.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Finds the warnings and stray tracebacks in the output of the relays that the tests have started."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import BinaryIO

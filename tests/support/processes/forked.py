@@ -4,8 +4,6 @@ A process whose command or `PYTHONPATH` a test has changed starts in the ordinar
 the cluster in `tests/smoke`.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -20,8 +20,6 @@ headers, with retransmissions. /proc/PID/net counts a whole namespace, and /proc
 Sockets that were closed are no longer counted: take differences while nothing connects or leaves.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

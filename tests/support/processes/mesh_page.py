@@ -1,7 +1,5 @@
 """The five servers of docs/mesh.md behind a router with the page's firewall, and a reader who follows the page."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """A command line for each option and each key that names a file to read. Both lists are taken from the code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

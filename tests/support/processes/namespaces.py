@@ -4,8 +4,6 @@ Needs root and iproute2, no packet filter: what is cut is an interface between t
 Names carry the process id of their maker; whatever was made is removed by `close`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import os
@@ -14,11 +12,9 @@ import subprocess
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from tests.waiting import LIMIT_S
-
-T = TypeVar("T")
 
 _numbers = itertools.count(1)
 NOWHERE = "02:00:00:00:00:ff"
@@ -46,7 +42,7 @@ def ip(*words: str) -> None:
     subprocess.run(["ip", *words], check=True, capture_output=True, text=True, timeout=LIMIT_S)
 
 
-def call_inside(name: str, function: Callable[[], T]) -> T:
+def call_inside[T](name: str, function: Callable[[], T]) -> T:
     """Call it in a namespace: its sockets belong to that namespace, also when they are used elsewhere."""
     with ThreadPoolExecutor(1, initializer=enter, initargs=(name,)) as thread:  # only this thread moves, and it ends
         return thread.submit(function).result(30)

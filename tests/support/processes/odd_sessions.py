@@ -4,8 +4,6 @@ Both relays pass their mail to a server that records it. A session is put togeth
 choice with which the relays differ on purpose names its row in `odd_sessions.md`, and the aspects that may differ.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -3,8 +3,6 @@
 smtplib -> relay A (sinks) -> keeper
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import smtplib

@@ -1,7 +1,5 @@
 """What an operator does at a running relay: run `smtpmesh` commands, edit its configuration, and stop it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from typing import Any

@@ -4,8 +4,6 @@ Each machine is a set of namespaces with its own name, address, /etc and /var/li
 user. The checkout stands in for the installation, and scripts for systemd and ssh.
 """
 
-from __future__ import annotations
-
 import re
 import smtplib
 import socketserver

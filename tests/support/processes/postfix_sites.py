@@ -3,8 +3,6 @@
 The addresses, names and servers that they use are those of `postfix_trial.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -11,8 +11,6 @@ Every name outside of `.test` is one of the next hops, which refuse the mailbox 
 /var/mail are in the trial's folder, so that local(8) touches no real mailbox.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import email

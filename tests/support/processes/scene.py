@@ -4,8 +4,6 @@ Every test starts its own processes on loopback and breaks one thing. `SMTPMESH_
 instead of three, 1,000 messages through Postfix instead of 60.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path

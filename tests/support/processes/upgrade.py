@@ -1,7 +1,5 @@
 """Relays that store mail with an earlier release, and are started with this one after all have stopped."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Certificates for tests: an authority, a server with any names and dates, and TLSA records of both."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 from dataclasses import dataclass

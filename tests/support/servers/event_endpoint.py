@@ -1,7 +1,5 @@
 """An HTTP endpoint for delivery events, in a thread. The `standardwebhooks` library verifies what it has received."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A DNS server that knows every domain, and the settings with which a node delivers to them directly."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """A smart host on loopback. It takes everything, unless a subclass answers otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl
@@ -72,7 +70,7 @@ class Host:
                     case "QUIT":
                         break
                 writer.write(f"{reply}\r\n".encode())
-        except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except OSError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass
         finally:
             writer.close()

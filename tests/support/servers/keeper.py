@@ -4,8 +4,6 @@ It shares no code with the relay that it judges. Each session has a thread; it p
 parameters and addresses in UTF-8, and refuses nothing but what needs an extension that it was told to lack.
 """
 
-from __future__ import annotations
-
 import re
 import socketserver
 import threading

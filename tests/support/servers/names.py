@@ -5,8 +5,6 @@
 A name that stands in the table for some type exists; `secure` names are answered with AD.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A private PgBouncer in front of a private PostgreSQL, with few connections to the server: clients share them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

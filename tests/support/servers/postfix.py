@@ -3,8 +3,6 @@
 Needs root (Postfix changes users) and Debian's postfix package. Nothing of the machine's own mail system is touched.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """A private PostgreSQL for tests: own folder, own port on loopback, a user of its own, killed or stopped at will."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Private OpenLDAP and MariaDB servers on loopback, with the entries that the tests of tables look up."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import socket

@@ -3,8 +3,6 @@
 The site is that of `on_call`, with two `applications`. Nothing asks the nodes what they think.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import random

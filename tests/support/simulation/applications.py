@@ -4,8 +4,6 @@ A simulated node has no listeners. So each message first passes a real login and
 an HTTP request does, and is then submitted as usual. The applications have no queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 What the hosts have refused and accepted is read from the attempts, not from what the nodes conclude.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

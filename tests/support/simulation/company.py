@@ -5,8 +5,6 @@ b1 ─┐      ┌─ gw1 ─ pa
 b2 ─┘      └─ gw2 ─ pb
 """
 
-from __future__ import annotations
-
 from itertools import combinations
 
 from smtp_edge.simulation import Mesh

@@ -7,8 +7,6 @@ The builders take the number of a relay first: `build_engine(1)` is the engine o
 advertises, and `peer(2)` is the hop that leads to it.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

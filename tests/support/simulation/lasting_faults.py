@@ -4,8 +4,6 @@ A `Plan` is plain data. It tells what is broken at any time without asking a rel
 the findings are checked.
 """
 
-from __future__ import annotations
-
 import enum
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 They are judged by what was played: nothing asks the nodes what they think. The site is that of `on_call`.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable, Iterator, Sequence

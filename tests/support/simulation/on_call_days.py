@@ -3,8 +3,6 @@
 The evidence of a recovery is read from what the providers have accepted, not from the nodes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

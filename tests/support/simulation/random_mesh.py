@@ -7,8 +7,6 @@ mail waits and leaves at every fault, and a few bounce. A message has up to thre
 thousands of messages, or megabytes.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

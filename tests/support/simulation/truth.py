@@ -3,8 +3,6 @@
 `fault_trials/findings.md` states the rules. Only the relays' own lists count, so a dead relay must be named by another.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence

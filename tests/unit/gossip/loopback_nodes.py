@@ -1,7 +1,5 @@
 """Real gossip services on loopback that record what they report."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """What the gossip tests share: real identities of one authority, and a small network in virtual time."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -4,8 +4,6 @@ python -m tests.unit.gossip.swarm --seeds 0:200        many
 python -m tests.unit.gossip.swarm --seeds 17 --trace   one, told step by step; the same run to the byte
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """Small files that are replaced in one step."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The failure modes that gossip must survive, one test each, on real machines in virtual time."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

@@ -1,7 +1,5 @@
 """Frames from anywhere: nothing leaves the decoder but WireError, nothing at all leaves the machine."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """What gRPC's core writes to descriptor 2: refused handshakes become events, the rest passes, chatter ends."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Identities: who is let in, and what an operator reads when a file is not right."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The gossip protocol, played by real machines on a network in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.linkstate import ClassLoad, Key, Kind, Links, Load, NodeId, NodeInfo, Version

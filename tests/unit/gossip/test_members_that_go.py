@@ -1,7 +1,5 @@
 """Members that are stopped, die with their mail, are forgotten, or exist twice: real services on loopback."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Memos that a node leaves with others, on real sockets: given back to their author only, and after restarts."""
 
-from __future__ import annotations
-
 import socket
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Holds: what may be told at once, and what waits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

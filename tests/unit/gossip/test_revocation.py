@@ -1,7 +1,5 @@
 """Revocations: one form of bytes, signed by an authority of the bundle; garbage is RevocationError and nothing else."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Members stay until they leave or are forgotten, and every node keeps such an order: real machines in virtual time."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

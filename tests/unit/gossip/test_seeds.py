@@ -1,7 +1,5 @@
 """When seeds are looked up and dialled, in virtual time."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The grpc.aio shell on real sockets: convergence, lost sessions, strangers, the state file."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import ssl
@@ -206,7 +204,7 @@ async def test_a_caller_without_a_certificate_gets_no_session(tmp_path: Path, au
                 while await reader.read(4096):  # until the server hangs up
                     pass
             writer.close()
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             pass
         assert node.sessions == []
 

@@ -1,7 +1,5 @@
 """Own payloads are made to fit the wire: nothing that we publish may be rejected by a receiver."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import string

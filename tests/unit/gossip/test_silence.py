@@ -1,7 +1,5 @@
 """Silence: bounds, phi in between, and no accusation for one's own pause."""
 
-from __future__ import annotations
-
 from gossip.protocol.silence import Silence, TimeoutFactor
 from gossip.settings import GossipSettings
 

@@ -1,7 +1,5 @@
 """The swarm, a few seeds of it (`tests/unit/gossip/swarm.py` runs any number)."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The wire: values survive it, nonsense is only ever a WireError."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

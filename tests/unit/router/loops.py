@@ -12,8 +12,6 @@ What has to hold all the same:
     a walk ends within the transfers that a message may make
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

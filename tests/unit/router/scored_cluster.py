@@ -1,7 +1,5 @@
 """Routing engines that share the smart hosts `poor` and `sound`, and read each other's advertisements at once."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The backlogs of a relay and of the others, and the rates at which clients submit mail."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import statistics

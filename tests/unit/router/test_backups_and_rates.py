@@ -1,7 +1,5 @@
 """Backups carry nothing while others take mail; what a host takes in a minute is shared by all relays."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.linkstate import Snapshot

@@ -1,7 +1,5 @@
 """Messages that come, or are accepted, at the same time: the engine handles all of them in one call."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import asdict
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The window of a link opens while more transactions help, and closes when they only wait at the next hop."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """How much a relay takes from a neighbour, and how much it sends to its neighbours and exits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Which domains a relay remembers, and which of them it advertises."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.linkstate import LinkStatus, Snapshot

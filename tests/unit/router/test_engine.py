@@ -1,7 +1,5 @@
 """Single decisions: every rule, every verdict, and every reason for waiting."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

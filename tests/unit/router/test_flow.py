@@ -1,7 +1,5 @@
 """The graph: ranks, bound, paths, and which arcs are in it."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """How often a smart host is asked for a session while there is no mail for it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """No message goes in circles, whatever the relays believe (`loops.py` walks more graphs from the command line)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.router.loops import walk_graphs

@@ -1,7 +1,5 @@
 """With thousands of exits and routes, what happens to one of them is no work for the others."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

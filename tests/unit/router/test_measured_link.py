@@ -1,7 +1,5 @@
 """What a relay measures of one of its links, and the adjacency that holds all of them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """What the operator orders: drains of hops and of the relay itself, pins of classes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which neighbours bring mail nearer to an exit, and which further ones are used when a link is full."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import networkx as nx

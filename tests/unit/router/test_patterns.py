@@ -1,7 +1,5 @@
 """Canonical addresses, the pattern language, and its indexes."""
 
-from __future__ import annotations
-
 import random
 import re
 

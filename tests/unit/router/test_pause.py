@@ -1,7 +1,5 @@
 """The growing wait between two tests of a host."""
 
-from __future__ import annotations
-
 from router.pause import Pause
 
 

@@ -1,7 +1,5 @@
 """Destinations to classes."""
 
-from __future__ import annotations
-
 import pytest
 
 from router import policy

@@ -1,7 +1,5 @@
 """Changing routes, exits and tags of a running engine: measurements are kept, removed exits get no mail."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import AttemptOutcome, ExitHop, Hop, HopKind, HopState, OutcomeKind, RouteQuery

@@ -1,7 +1,5 @@
 """Policies of routes: what they leave out before ranks are computed, and what they say of it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The choice of a hop in trouble: trials, suspects, draining, limits, and what only gossip knows."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Which share of the mail each exit of one engine gets, with hosts that differ in speed, capacity and losses."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

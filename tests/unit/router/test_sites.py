@@ -1,7 +1,5 @@
 """How domains are grouped into sites, take turns there, and which relay gets the mail of a blocked one."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

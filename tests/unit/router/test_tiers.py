@@ -1,7 +1,5 @@
 """Mail uses the cheapest tier that works, overflows when it would be late, and keeps promised shares."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import replace

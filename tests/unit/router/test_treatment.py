@@ -1,7 +1,5 @@
 """What `docs/refusals.md` promises, row by row and without a node."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass, replace

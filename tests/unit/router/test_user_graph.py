@@ -1,7 +1,5 @@
 """The graph that users get: what is in it, that nobody can change it, and its text formats."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A backlog begins with the connections that a smart host took last time, and a limit that has fallen costs little."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from dataclasses import dataclass, field, replace

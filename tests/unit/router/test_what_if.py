@@ -1,7 +1,5 @@
 """The rule as a fluid: nothing comes from nowhere, no exit takes more than it can."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The router at work: shares, failures and transfers in the small world."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import HopState, RouteQuery

@@ -1,7 +1,5 @@
 """A served view on a unix socket; the folder's name is short, as a socket's path ends at 107 bytes."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

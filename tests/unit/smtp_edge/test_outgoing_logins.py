@@ -3,8 +3,6 @@
 The list of clients comes from the code. A new one fails here until it has an example.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import typing

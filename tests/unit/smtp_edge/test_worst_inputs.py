@@ -4,8 +4,6 @@ The package takes quadratic time for some inputs, and recurses for others. Each 
 which the kernel ends at the caps. They are many times what the parsers need, and far below what an unbounded one does.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import itertools

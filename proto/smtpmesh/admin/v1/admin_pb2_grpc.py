@@ -5,7 +5,7 @@ import warnings
 
 from smtpmesh.admin.v1 import admin_pb2 as smtpmesh_dot_admin_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AdminStub(object):
+class AdminStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -246,7 +246,7 @@ class AdminStub(object):
                 _registered_method=True)
 
 
-class AdminServicer(object):
+class AdminServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetStatus(self, request, context):
@@ -763,7 +763,7 @@ def add_AdminServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Admin(object):
+class Admin:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -1901,7 +1901,7 @@ class Admin(object):
             _registered_method=True)
 
 
-class ForwardingStub(object):
+class ForwardingStub:
     """Reaches the other members through this node. The gossip port does not offer this service.
     """
 
@@ -1918,7 +1918,7 @@ class ForwardingStub(object):
                 _registered_method=True)
 
 
-class ForwardingServicer(object):
+class ForwardingServicer:
     """Reaches the other members through this node. The gossip port does not offer this service.
     """
 
@@ -1945,7 +1945,7 @@ def add_ForwardingServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Forwarding(object):
+class Forwarding:
     """Reaches the other members through this node. The gossip port does not offer this service.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from smtpmesh.copies.v1 import copies_pb2 as smtpmesh_dot_copies_dot_v1_dot_copies__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CopiesStub(object):
+class CopiesStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -51,7 +51,7 @@ class CopiesStub(object):
                 _registered_method=True)
 
 
-class CopiesServicer(object):
+class CopiesServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Keep(self, request_iterator, context):
@@ -102,7 +102,7 @@ def add_CopiesServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Copies(object):
+class Copies:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -5,7 +5,7 @@ import warnings
 
 from smtpmesh.feedback.v1 import feedback_pb2 as smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class FeedbackStub(object):
+class FeedbackStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -41,7 +41,7 @@ class FeedbackStub(object):
                 _registered_method=True)
 
 
-class FeedbackServicer(object):
+class FeedbackServicer:
     """Missing associated documentation comment in .proto file."""
 
     def ListFacts(self, request, context):
@@ -67,7 +67,7 @@ def add_FeedbackServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Feedback(object):
+class Feedback:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -98,7 +98,7 @@ class Feedback(object):
             _registered_method=True)
 
 
-class OrdersStub(object):
+class OrdersStub:
     """The same call for the journal of the operator's orders, which every node answers. No order expires, and its
     `expires_unix_s` is a time that belongs to it, such as the end of a pin.
     """
@@ -116,7 +116,7 @@ class OrdersStub(object):
                 _registered_method=True)
 
 
-class OrdersServicer(object):
+class OrdersServicer:
     """The same call for the journal of the operator's orders, which every node answers. No order expires, and its
     `expires_unix_s` is a time that belongs to it, such as the end of a pin.
     """
@@ -143,7 +143,7 @@ def add_OrdersServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Orders(object):
+class Orders:
     """The same call for the journal of the operator's orders, which every node answers. No order expires, and its
     `expires_unix_s` is a time that belongs to it, such as the end of a pin.
     """

@@ -5,7 +5,7 @@ import warnings
 
 from smtpmesh.gossip.v1 import gossip_pb2 as smtpmesh_dot_gossip_dot_v1_dot_gossip__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class GossipStub(object):
+class GossipStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -46,7 +46,7 @@ class GossipStub(object):
                 _registered_method=True)
 
 
-class GossipServicer(object):
+class GossipServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Session(self, request_iterator, context):
@@ -84,7 +84,7 @@ def add_GossipServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Gossip(object):
+class Gossip:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -142,7 +142,7 @@ class Gossip(object):
             _registered_method=True)
 
 
-class TunnelsStub(object):
+class TunnelsStub:
     """Carries a connection to a member that the caller cannot dial.
     """
 
@@ -159,7 +159,7 @@ class TunnelsStub(object):
                 _registered_method=True)
 
 
-class TunnelsServicer(object):
+class TunnelsServicer:
     """Carries a connection to a member that the caller cannot dial.
     """
 
@@ -186,7 +186,7 @@ def add_TunnelsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Tunnels(object):
+class Tunnels:
     """Carries a connection to a member that the caller cannot dial.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from smtpmesh.senders.v1 import senders_pb2 as smtpmesh_dot_senders_dot_v1_dot_senders__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class SendersStub(object):
+class SendersStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -46,7 +46,7 @@ class SendersStub(object):
                 _registered_method=True)
 
 
-class SendersServicer(object):
+class SendersServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Exchange(self, request, context):
@@ -84,7 +84,7 @@ def add_SendersServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Senders(object):
+class Senders:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -5,8 +5,6 @@ The client gets 250 only when somebody else has the message: either the next hop
 still responsible, and what the hook `admit` has reserved for the message is given back.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress

@@ -31,8 +31,6 @@ Addresses beyond ASCII follow RFC 6533. A sender with such an address understand
 only report that needs SMTPUTF8; for any other the addresses are written in ASCII with escapes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Builds the machine-readable part of a bounce (RFC 3464 section 2, and RFC 6533 for addresses beyond ASCII)."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from email.utils import format_datetime
 

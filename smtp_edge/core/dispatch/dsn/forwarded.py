@@ -5,8 +5,6 @@ therefore names the address that the sender wrote, and keeps only the codes of t
 server's name often give the target away. The history of the message has all details for the operator.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

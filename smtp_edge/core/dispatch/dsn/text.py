@@ -3,8 +3,6 @@
 The encodings are those of RFC 3461 and RFC 6533.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Writes the subject of a bounce and the part that explains the result to a human reader."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Sequence
 from email.utils import format_datetime

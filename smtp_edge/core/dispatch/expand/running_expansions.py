@@ -1,7 +1,5 @@
 """Runs the expansion of aliases and mailing lists in background tasks, only a few at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

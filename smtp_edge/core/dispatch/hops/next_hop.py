@@ -1,7 +1,5 @@
 """Builds the routing request for a delivery. It does no I/O."""
 
-from __future__ import annotations
-
 from router.class_ids import DIRECT_PREFIX
 from router.priority import WORDS
 from router.waiting import WaitReason

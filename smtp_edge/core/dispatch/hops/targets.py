@@ -1,7 +1,5 @@
 """Finds the address and the connection settings of each next hop. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

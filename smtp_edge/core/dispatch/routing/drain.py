@@ -10,8 +10,6 @@ Due mail is not handled here: the dispatcher claims it as usual, and the engine 
 classes that no peer takes now stays on disk, and causes no writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

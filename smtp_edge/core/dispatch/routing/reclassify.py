@@ -11,8 +11,6 @@ not know the tokens of the parts.
 A file records the routes by which the mail on disk was classified, so that a start with other routes begins a round.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
@@ -178,5 +176,5 @@ def _plan(classifier: Classifier, claim: Claim, splits_in_doubt: bool) -> Reclas
 def _read(path: Path) -> str:
     try:
         return path.read_text().strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""

@@ -1,7 +1,5 @@
 """Does the waiting for `router.sites`: looks up MX records, gives domains their turns, and reports to `health`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Serves the queues in memory again when a connection is free or a link has changed, but not too often."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -4,8 +4,6 @@ The scheduler only takes turns. A chooser says where a delivery goes, or in whic
 `Blocked` has the queue served again (`Dispatcher.serve_class` or `ask_again`) when that may help.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from router.decision import RoutingHint
@@ -28,5 +26,5 @@ class Send:
 Choice = Send | Route | Unreachable | None
 """A `Route` names hops, among which the router has yet to choose. `Unreachable` lets the delivery wait, or bounces it.
 None says that the chooser has taken the delivery out of its queue, and is responsible for it."""
-Scan = Generator[RouteQuestion, Choice, None]
+Scan = Generator[RouteQuestion, Choice]
 """The scheduler's pass over one queue. It pauses at each question for the `route` sinks until it gets the answer."""

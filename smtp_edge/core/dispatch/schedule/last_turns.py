@@ -5,8 +5,6 @@ sender, route and priority, and still gets one of that sender's turns in `TURNS`
 but not twice in a row.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from router.waiting import NoHop, Obstacle, WaitReason

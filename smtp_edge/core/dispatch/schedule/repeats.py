@@ -1,7 +1,5 @@
 """Spares a smart host the repeat of a doubted refusal if other messages answer for it (`router.health.unconfirmed`)."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from router.decision import Hop

@@ -8,8 +8,6 @@ A queue whose retry was deferred again is not served until its turn. There is on
 for all queues together, so hosts that keep deferring cost this node little, however much mail waits for them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -13,8 +13,6 @@ After `SINK_FAILURES_MAX` attempts in a row that end in one of the last two ways
 `depart` sink, which gives other attempts their envelope, fails that often.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace

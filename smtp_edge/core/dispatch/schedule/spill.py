@@ -8,8 +8,6 @@ the line advances.
 None of this happens if the line's answer holds for its whole class, because then there is no mail with other needs.
 """
 
-from __future__ import annotations
-
 from smtp_edge.core.dispatch.active_set import ActiveSet
 from smtp_edge.core.dispatch.class_queues import ClassQueue
 from smtp_edge.core.dispatch.fetch import ClaimFetcher

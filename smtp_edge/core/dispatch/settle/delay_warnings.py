@@ -4,8 +4,6 @@ A warning that has to wait arrives too late to help, and then takes turns and qu
 written only if it can leave now, which is asked again at each retry of its message.
 """
 
-from __future__ import annotations
-
 from router.policy import Submission
 from router.reading import ABOUT_A_LIMIT, About, Reading
 from router.waiting import WaitReason

@@ -8,8 +8,6 @@ A delivery whose `route` sink keeps failing is held in the same way, after `ROUT
 `smtpmesh health` is critical while such mail is held.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime, timedelta
 

@@ -7,8 +7,6 @@ one joint bounce replaces the drafts. After a crash, the drafts are sent as they
 Warnings of delay and notices of success are joined in the same way, but wait only for deliveries of their own class.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

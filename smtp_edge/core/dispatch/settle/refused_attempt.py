@@ -1,7 +1,5 @@
 """Gathers the facts about a refused attempt, from which `router.refusals.treatment` decides what follows."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from dataclasses import dataclass, replace

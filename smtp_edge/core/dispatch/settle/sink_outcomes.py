@@ -3,8 +3,6 @@
 An attempt is described once: by its queue update if it has one, and otherwise by its replies. This module does no I/O.
 """
 
-from __future__ import annotations
-
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import DeliveryState, RecipientOutcome, Settlement
 from smtp_edge.envelope import Recipient

@@ -17,8 +17,6 @@ depends on the fate of one delivery.
 Inherited mail is woken without any sign that a host has returned, so `InheritedProgress` risks fewer attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 

@@ -4,8 +4,6 @@ Mail that has not been woken keeps its retry time, so nothing is lost with a wak
 Wake-ups are not stored. Instead, each process wakes the mail that it inherits (`queue.waking`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection, Iterable, Sequence

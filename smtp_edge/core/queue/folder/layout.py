@@ -13,8 +13,6 @@
 
 Other files are ignored and left alone."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -4,8 +4,6 @@ A file in the queue directory names the PostgreSQL database that has the mail. W
 forgotten when `queue.store` is changed back, or when a worker is removed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sqlite3

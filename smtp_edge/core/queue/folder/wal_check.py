@@ -8,8 +8,6 @@ end, at least one of them had been synced. (File format: sqlite.org/fileformat2.
 Damage in the last transaction is not detected, nor in the last two if it hit the commit of the first. Frames after the
 damage are not used: they depend on lost ones."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import struct

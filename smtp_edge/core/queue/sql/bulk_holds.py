@@ -4,8 +4,6 @@ Most of a long queue waits for the same few reasons, so the new record is comput
 old one. This is a shortcut for `maintain.apply`, to which it leaves every delivery that it does not simply change.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass

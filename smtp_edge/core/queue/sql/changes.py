@@ -3,13 +3,11 @@
 An operation may run again after a rollback, so it must change nothing but the database.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import ClassVar, Concatenate, Generic, ParamSpec, TypeVar
+from typing import ClassVar, Concatenate
 
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, NewEntry, Settlement, Stored
@@ -19,11 +17,8 @@ from smtp_edge.core.queue.sql import settle as sql_settle
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
-
-class Change(ABC, Generic[T]):
+class Change[T](ABC):
     """A write operation on the queue's database, which the writer thread applies. `T` is the type of its result."""
 
     __slots__ = ()
@@ -107,10 +102,10 @@ class Settle(Change[list[Claim]]):
         return result
 
 
-class Call(Change[T]):
+class Call[T](Change[T]):
     """A change that calls `function` with the connection, the totals and further arguments."""
 
-    def __init__(
+    def __init__[**P](
         self, function: Callable[Concatenate[Connection, TotalsChanges, P], T], *arguments: P.args, **named: P.kwargs
     ) -> None:
         self._function: Callable[..., T] = function

@@ -1,7 +1,5 @@
 """The interface of a database connection that the queue's SQL needs, in SQLite and in PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 

@@ -21,8 +21,6 @@ Both parts are in the JSON document of an entry, which copies and export files c
 ignore `adoptions`, so the stored formats need no new version.
 """
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ An entry's document lists all its recipients. A large document is therefore deco
 the message's further deliveries. Entries never change, so an outline is never out of date.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Collection

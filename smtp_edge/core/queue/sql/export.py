@@ -4,8 +4,6 @@ Each line is a JSON object. The first names the format, then come the messages (
 number, so that a truncated file is noticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -10,8 +10,6 @@ If the caller of a change is cancelled, the commit still counts. Claims in its r
 wait until the next start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue
@@ -19,7 +17,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import structlog
 
@@ -34,13 +32,12 @@ from smtp_edge.core.queue.sql.totals import TotalsChanges
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 BATCH_COUNT_MAX = 256
 """Most changes in one commit. More would save few syncs, and would delay the first change."""
 
 
 @dataclass(slots=True, eq=False)
-class Job(Generic[T]):
+class Job[T]:
     """A change to the queue that waits for the writer thread, with the future that receives its result."""
 
     change: Change[T]
@@ -105,7 +102,7 @@ class GroupCommitWriter(ABC):
     def start(self) -> None:
         self._thread.start()
 
-    async def submit(self, change: Change[T]) -> T:
+    async def submit[T](self, change: Change[T]) -> T:
         """Commit a change, and return its result once the change is on stable storage.
 
         If StoreError is raised, nothing was changed. With StoreDoubt the change counts as not made, but may be on disk.

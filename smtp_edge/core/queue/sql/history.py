@@ -4,8 +4,6 @@ The rows are the same as those that a stored message leaves behind. Under load n
 values that never differ are part of the statements and are not sent for each row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from smtp_edge.core.queue.cut_through import HISTORY_COUNT_MAX, CutThroughResult

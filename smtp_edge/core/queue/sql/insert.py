@@ -3,8 +3,6 @@
 The functions also record their effect in a `TotalsChanges`, which updates the counts in memory after the commit.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from datetime import datetime

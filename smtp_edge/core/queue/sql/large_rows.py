@@ -5,8 +5,6 @@ a stalled host could fill every place in memory with a large one. So the large r
 and further large mail gets spool files. No message waits for that budget, and none loses its turn because of it.
 """
 
-from __future__ import annotations
-
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.envelope import MailData
 

@@ -5,8 +5,6 @@ and their reason says how the message went. The other queue gets the whole messa
 ended before. So all deliveries of the message count as `MOVED` here, and the cluster counts each outcome once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from router.waiting import WaitReason

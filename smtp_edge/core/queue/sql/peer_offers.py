@@ -10,8 +10,6 @@ twice.
 
 After a restart, a delivery whose transfer was interrupted is in doubt with the peer that was recorded last."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Mapping

@@ -8,8 +8,6 @@ compared. A digest that matches by chance only makes an ended message look as if
 it were held. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ releases that know nothing of HTTP can open the queue. It consists of `PREFIX`, 
 owner, the digit 0, and a digest of the request. The digit lets one range find a key in any collation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from smtp_edge.core.queue.entry import KnownRequest

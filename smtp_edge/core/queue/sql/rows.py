@@ -10,14 +10,12 @@ Times are microseconds since 1970. Fields that are only read together (envelope,
 so that a new field needs no new column. A row that cannot be decoded raises CorruptRow.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 from itertools import starmap
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -157,14 +155,13 @@ GIVEN_BACK = f"state = {_NOT_DUE} '{DEFERRED}' ELSE '{QUEUED}' END, due_at = {_N
 _encode = msgspec.json.Encoder().encode
 _encode_escaped = json.JSONEncoder(separators=(",", ":")).encode
 
-T = TypeVar("T")
 Row = Sequence[Any]
 _Packed = list[tuple[str, str, Notify]]
 FindFile = Callable[[str], Path]
 """A function that returns the path of a spool file, given its name."""
 
 
-def split_rows(rows: Sequence[T]) -> Iterator[Sequence[T]]:
+def split_rows[T](rows: Sequence[T]) -> Iterator[Sequence[T]]:
     """Yield slices of `ROWS_TOGETHER` rows. Fewer statements mean fewer thread switches or round trips to a server."""
     for start in range(0, len(rows), ROWS_TOGETHER):
         yield rows[start : start + ROWS_TOGETHER]
@@ -227,7 +224,7 @@ def to_json(value: object) -> str:
     return text.replace("\x7f", "\\u007f")
 
 
-def _from_json(text: str, decoder: msgspec.json.Decoder[T]) -> T:
+def _from_json[T](text: str, decoder: msgspec.json.Decoder[T]) -> T:
     """Decode what `to_json` has written. Raises ValueError, TypeError or RecursionError."""
     try:
         return decoder.decode(text)

@@ -7,12 +7,10 @@ backup of the database shows which memos are newer than the backup. The columns 
 the start did with restored mail. Releases that do not know the table leave it alone.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Awaitable, Callable, Iterator
 from operator import itemgetter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from smtp_edge.core.queue.entry import RestoredMail
 from smtp_edge.core.queue.sql.changes import Call, Change
@@ -33,7 +31,6 @@ from smtp_edge.core.queue.sql.wait_rows import UNREADABLE, decode_holds
 from smtp_edge.core.queue.wait import Holder
 from smtp_edge.envelope import Recipient
 
-T = TypeVar("T")
 TABLE = """CREATE TABLE IF NOT EXISTS run (
     position INTEGER PRIMARY KEY, number INTEGER NOT NULL, memos INTEGER NOT NULL,
     ended INTEGER NOT NULL, waiting INTEGER NOT NULL, held INTEGER NOT NULL
@@ -45,13 +42,13 @@ _ORDERED = (Holder.OPERATOR, Holder.RESTORE)
 class Asking(Protocol):
     """A function that runs a read-only query on the queue's database and returns its result, or raises StoreError."""
 
-    async def __call__(self, query: Callable[[Connection], T], /) -> T: ...
+    async def __call__[T](self, query: Callable[[Connection], T], /) -> T: ...
 
 
 class Committing(Protocol):
     """A function that commits a change to the queue's database and returns its result, or raises StoreError."""
 
-    def __call__(self, change: Change[T], /) -> Awaitable[T]: ...
+    def __call__[T](self, change: Change[T], /) -> Awaitable[T]: ...
 
 
 class QueueRuns:

@@ -5,8 +5,6 @@ statements, however many messages it has. The statements are in `sqlite.sets` an
 of `insert.put` and `settle.settle`. The changes of one batch were submitted concurrently, so any order is valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ tables. The totals are updated after each commit, on the event loop's thread, so
 with SQL.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter, defaultdict

@@ -5,12 +5,10 @@ it also has its mail data in base64. It keeps its queue id, state, age, attempts
 rule that decides which of two queues may give a message up.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar
 
 from router.priority import WEIGHTS
 from router.waiting import WaitReason
@@ -55,7 +53,7 @@ from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sql.wait_rows import SET_WAIT, encode_ending, upgrade_messages
 from smtp_edge.envelope import MailData
 
-Message: TypeAlias = "dict[str, Any]"
+type Message = dict[str, Any]
 _DOCUMENTS = "SELECT queue_id, document FROM entry WHERE queue_id"
 PAGE_BYTES = 8 * 1024 * 1024
 """A page of an export or import ends after this much mail data, because a page is held in memory."""

@@ -10,8 +10,6 @@
 Release 0.1.0 changes only `last_reply` and the state. The checksum then no longer fits, and the text decides.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """SQL that makes deferred deliveries due early: those of a whole class, or a few of each of its lanes."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from datetime import datetime
 

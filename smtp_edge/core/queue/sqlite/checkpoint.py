@@ -4,8 +4,6 @@ SQLite's automatic checkpoints are off: they run within a commit, so that a clie
 errors, and they stop half-way at a reader's snapshot (see disk_faults.py). The number of pages in the log is known only
 when it is copied, so it is estimated from the pages per change at the last checkpoint."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Iterator

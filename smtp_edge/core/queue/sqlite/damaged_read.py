@@ -7,8 +7,6 @@ bounds the work where inner pages are lost with all rows below them.
 Python's cursor fetches the next row before it returns the current one, and drops the current one if that fails. The
 last row before the damage is therefore read alone."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence

@@ -5,8 +5,6 @@ since 0.1.0 can ignore, and were therefore made without a new version (`ADDITION
 `FINDING_TABLES`).
 """
 
-from __future__ import annotations
-
 from sqlite3 import Connection
 
 from smtp_edge.base.storage.errors import StoreError

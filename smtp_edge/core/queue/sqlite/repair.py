@@ -11,8 +11,6 @@ If it is interrupted before the first rename, nothing has changed. After that th
 repair` has been run again and has done the remaining steps: the old log would destroy the new database. A repair needs
 free space for two copies of the database. Pages that SQLite cannot reach are not searched."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

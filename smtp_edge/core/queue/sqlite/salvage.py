@@ -10,8 +10,6 @@
 
 A held recipient may have the message already, so a person has to decide."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -208,7 +206,7 @@ class Salvage:
             try:
                 delivery = _decode(row)
                 released = _release(DeliveryRow(*row), whole=whole)
-            except (CorruptRow, ValueError, TypeError):
+            except CorruptRow, ValueError, TypeError:
                 self._report.problems.append(f"a delivery of {entry.queue_id} cannot be read")
                 complete = False
                 continue
@@ -307,7 +305,7 @@ def _decode(columns: Sequence[Any]) -> QueuedDelivery:
 def _read_addresses(packed: Any) -> set[str]:
     try:
         return {recipient.address for recipient in decode_recipients(packed)}
-    except (CorruptRow, TypeError):
+    except CorruptRow, TypeError:
         return set()
 
 

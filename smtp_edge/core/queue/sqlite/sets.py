@@ -4,8 +4,6 @@ Rows are passed as one JSON array, so that a statement is compiled once. Results
 because the thread has to wait for the GIL again after each row that it fetches.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Sequence

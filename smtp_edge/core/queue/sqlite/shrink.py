@@ -5,8 +5,6 @@ before 0.3.0 lacks that setting, and gets it by being rewritten once with VACUUM
 crash loses nothing.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import sqlite3

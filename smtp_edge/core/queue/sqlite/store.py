@@ -5,15 +5,12 @@ The database uses a write-ahead log with synchronous=FULL, so a commit is on sta
 after a crash in the same second. Its client got 4yz and sends the message again, so the message may arrive twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 
@@ -45,7 +42,6 @@ from smtp_edge.core.queue.sqlite.migrations import migrate
 from smtp_edge.core.queue.sqlite.writer import DiskReserve, Probe, SQLiteWriter
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 BUSY_TIMEOUT_S = 5.0
 PROBE_S = 10.0
@@ -262,7 +258,7 @@ class SQLiteStore(DatabaseStore):
             self._syncs_count -= 1
             self._syncs.end()
 
-    async def _ask(self, query: Callable[[Connection], T]) -> T:
+    async def _ask[T](self, query: Callable[[Connection], T]) -> T:
         reader = self._reader
         if self._writer is None or reader is None:
             raise StoreError("the queue is not open")
@@ -277,7 +273,7 @@ class SQLiteStore(DatabaseStore):
         except TimeoutError:
             raise HANG.error from None
 
-    async def _read(self, function: Callable[[], T]) -> T:
+    async def _read[T](self, function: Callable[[], T]) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._reading, function)
         except (sqlite3.Error, StoreError, CorruptRow) as error:

@@ -9,8 +9,6 @@
 A checkpoint follows a commit if the log has grown, and the file shrinks between commits (shrink.py).
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

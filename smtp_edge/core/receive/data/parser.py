@@ -6,8 +6,6 @@ ended the command DATA itself in CRLF: it is no mail server that could pass on a
 Each step processes all data that has arrived, not one line. The data stays dot-stuffed.
 """
 
-from __future__ import annotations
-
 import re
 
 from smtp_edge.base.smtp.dot_stuffing import DOT, DotStuffing

@@ -9,8 +9,6 @@ on from memory without being stored count here until they are delivered; they ma
 further ones go to spool files. The bodies of large HTTP requests count in that quarter too.
 """
 
-from __future__ import annotations
-
 HIGH_SHARE = 0.9
 """The share of the memory for incoming mail that mail data may use. The rest is left for unprocessed input."""
 LARGE_SHARE = 0.25

@@ -7,8 +7,6 @@ the body. `HeaderFilter` makes the few changes that all mail needs, and leaves e
 The text may be dot-stuffed: no line is changed at its start, so no repair can make a line that ends the mail data.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

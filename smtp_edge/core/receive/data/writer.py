@@ -8,8 +8,6 @@ the client gets the reply at the end. Nothing is decoded. Line ends may be repai
 header of submitted mail, which is held back until it is complete.
 """
 
-from __future__ import annotations
-
 import re
 import weakref
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Binds listening sockets, and turns failures into error messages that name the cause and the fix."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

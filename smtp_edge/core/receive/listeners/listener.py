@@ -4,8 +4,6 @@
 TLS, and only after both sides have shown a certificate of the cluster.
 """
 
-from __future__ import annotations
-
 import ssl
 import warnings
 from collections.abc import Callable, Mapping, Sequence

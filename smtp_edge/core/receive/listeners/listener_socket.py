@@ -9,8 +9,6 @@ which a user has logged in, waits for its greeting instead (`client_limits`). A 
 and what it sends stays in the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -479,7 +477,7 @@ class ListenerSocket:
                 break
             try:
                 accepted, address = listening.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 break
             except OSError as error:  # for example too many open files, until sessions end
                 # Event listener.accept_failed: The listener cannot accept connections and pauses, for example because

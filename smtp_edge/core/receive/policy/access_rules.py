@@ -15,8 +15,6 @@ do not apply to nodes of the cluster.
 A rule with tables is applied at MAIL at the earliest, because the greeting cannot wait for a look-up.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ Unless the file sets `connections_max`, strangers and own clients each have that
 crowd out the other. A further connection of a stranger is refused, and one of an own client has to wait.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 

@@ -12,8 +12,6 @@ the same. But an application has logged in before, and repeats one wrong passwor
 Times are Unix seconds, because logins outlast a restart. Nothing about a password is saved.
 """
 
-from __future__ import annotations
-
 import enum
 import hmac
 import os

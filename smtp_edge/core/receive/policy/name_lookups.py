@@ -1,7 +1,5 @@
 """Runs the look-ups of clients' host names for all listeners of a node. A look-up never raises, and ends in time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from ipaddress import IPv4Address, IPv6Address

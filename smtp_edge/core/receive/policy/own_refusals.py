@@ -11,8 +11,6 @@ Any other permanent refusal, such as that of an unknown recipient, is a note. Th
 data folder. Times are Unix seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

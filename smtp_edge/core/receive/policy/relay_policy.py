@@ -11,8 +11,6 @@ An empty configuration relays for nobody. Addresses that hide a second destinati
 look-alikes of a relay domain, such as a name in full-width letters, which a next hop may take for another domain.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import secrets

@@ -4,8 +4,6 @@ A handler that asks about a new key gets the exception LookupNeeded. The session
 the command again. A handler must therefore ask before it changes anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ Passwords are accepted under TLS only and are never logged. Every attempt gets a
 for a wrong one, 454 if it cannot be checked now.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Awaitable, Callable
@@ -79,7 +77,7 @@ class PasswordCheck:
             except ServerOut as error:
                 self._server.note_refusal()
                 return self._refuse(UNAVAILABLE, str(error), user, client)
-            except (Exception, SystemExit):
+            except Exception, SystemExit:
                 # Event auth.bug: An authenticator had an unexpected error, so the client got 454.
                 log.exception("auth.bug", client=client.address, user=user)
                 return UNAVAILABLE, ""

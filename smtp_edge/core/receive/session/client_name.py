@@ -4,8 +4,6 @@ The look-up runs beside the dialogue. The session waits for it only before a sin
 the end of the mail data. The name is not kept in the session's state, so it cannot outlast an XCLIENT command.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

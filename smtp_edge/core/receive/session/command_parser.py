@@ -8,8 +8,6 @@ accepted and ignored (section 4.1.1.3). Everything else that the grammar does no
 later part ever sees a control character or an unbalanced quote in an address.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

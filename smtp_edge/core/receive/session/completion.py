@@ -4,8 +4,6 @@ Devices and scripts write `root` or `root@web1` where a next hop demands a whole
 The message is changed while it arrives and before any sink sees it, so that filters and signatures cover the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -7,14 +7,11 @@ A chunk that is refused (no MAIL, no recipient, too large) is still read and the
 sent it already, and its octets must never be taken for commands. A refusal of the data also ends the transaction.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Coroutine
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
 
 import msgspec
 import structlog
@@ -43,7 +40,7 @@ Beyond that, the connection is closed.
 GO_AHEAD = Reply(354, "end data with <CR><LF>.<CR><LF>")
 _CHUNK = re.compile(r"(\d{1,19})( +LAST)?", re.IGNORECASE | re.ASCII)
 
-Answer: TypeAlias = "Reply | ReceivedMessage | Coroutine[None, None, Answer] | None"
+type Answer = Reply | ReceivedMessage | Coroutine[None, None, Answer] | None
 """What the handler of an SMTP command returns to the session's command loop.
 
 A `Reply` is sent to the client. A `ReceivedMessage` is passed on to be queued. A coroutine is run, and returns another

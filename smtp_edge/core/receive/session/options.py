@@ -3,8 +3,6 @@
 A session keeps the options that it began with. A reload creates new options for later sessions.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field

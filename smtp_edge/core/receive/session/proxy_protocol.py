@@ -9,8 +9,6 @@ reader that takes no byte after the header, where a TLS handshake may begin.
 Specification: https://www.haproxy.org/download/2.8/doc/proxy-protocol.txt
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

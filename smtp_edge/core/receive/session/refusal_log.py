@@ -7,8 +7,6 @@ because they may be passwords.
 The fail2ban filter in `deploy/` relies on the order of the fields: no text that a client chooses precedes the reply.
 """
 
-from __future__ import annotations
-
 import re
 
 import structlog

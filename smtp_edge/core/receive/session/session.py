@@ -18,8 +18,6 @@ No reply repeats what the client sent; the details of a refusal are in the log. 
 is being stored, even if the client is gone, so that every stored message is counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

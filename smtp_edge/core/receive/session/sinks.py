@@ -3,8 +3,6 @@
 `smtp_edge.sinks.engine.session_hooks` asks the sinks and interprets their verdicts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 

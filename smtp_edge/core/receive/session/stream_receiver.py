@@ -5,8 +5,6 @@ Replies that are ready in the same iteration of the event loop are written toget
 only after every accepted frame has been answered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

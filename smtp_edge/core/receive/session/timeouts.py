@@ -6,8 +6,6 @@ The listener checks all its sessions periodically, which costs less than a timer
 server itself needs (to store a message, to check a password) does not count.
 """
 
-from __future__ import annotations
-
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.reply import Reply
 

@@ -9,8 +9,6 @@ monotonic clock, so a wrong system time does not matter. A token that the smart 
 it may have been revoked. After a failure, the endpoint's `Retry-After` is obeyed. Tokens and secrets are never logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -225,7 +223,7 @@ async def _ask_endpoint(
     lifetime = answer.get("expires_in", LIFETIME_S)
     try:
         lifetime_s = float(lifetime)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         lifetime_s = LIFETIME_S
     return str(answer.get("access_token", "")), max(1.0, lifetime_s)
 

@@ -12,8 +12,6 @@ All addresses of a host are tried before the next host. IPv6 and IPv4 alternate,
 last. A host that a policy excludes is reported with the reason, so that operators can see why mail waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
@@ -132,7 +130,7 @@ class AddressFinder:
         wish: RequestedTls,
         preferred: Collection[str] = (),
         tried: Collection[tuple[str, str]] = (),
-    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+    ) -> AsyncGenerator[ServerAddress | Unresolved]:
         """Yield the target's hosts with their addresses, and its unusable hosts, as they are found, best first.
 
         `wish` is what the message requests about TLS (RFC 8689). Raises NoExchanger if a domain has no MX host, or at
@@ -156,7 +154,7 @@ class AddressFinder:
 
     async def _find_configured(
         self, target: DeliveryTarget, wish: RequestedTls
-    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+    ) -> AsyncGenerator[ServerAddress | Unresolved]:
         """Yield the servers of a smart host or peer with their TLS requirements, or why one cannot be used."""
         if target.settings.socket is not None:
             yield ServerAddress(str(target.settings.socket), "", (CLEAR,))
@@ -244,7 +242,7 @@ class AddressFinder:
 
     async def _find_exchangers(
         self, target: DeliveryTarget, wish: RequestedTls, preferred: Collection[str]
-    ) -> AsyncGenerator[ServerAddress | Unresolved, None]:
+    ) -> AsyncGenerator[ServerAddress | Unresolved]:
         """Yield the MX hosts of a domain with their TLS requirements, or why one cannot be used, best first.
 
         At most `mx.addresses_max` addresses are yielded in all. Raises NoExchanger.
@@ -283,7 +281,7 @@ class AddressFinder:
 
     async def _resolve_better(
         self, exchangers: Exchangers, own: OwnHosts, port: int, preferred: Collection[str]
-    ) -> AsyncGenerator[ResolvedAddresses | Unresolved, None]:
+    ) -> AsyncGenerator[ResolvedAddresses | Unresolved]:
         """Look up the MX hosts that are preferred to every member of the cluster, and yield them in order.
 
         Raises NoExchanger if a member is among the best hosts. But if that member has other routes than this node, it

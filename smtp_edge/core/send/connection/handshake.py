@@ -13,8 +13,6 @@
     has no OAUTHBEARER                               uses it where XOAUTH2 is not offered
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence

@@ -7,8 +7,6 @@
 Malformed limits (section 3.7 of the RFC) and unknown limits are ignored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

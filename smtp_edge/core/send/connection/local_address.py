@@ -1,7 +1,5 @@
 """Finds the local IP address from which this machine connects to a server, to show it to operators."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The others wait just before AUTH, with their TLS handshakes done, so the test costs them only one round trip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -6,8 +6,6 @@ The node has a limit, and so has each *place* of a connection: its site (the MX 
 its IP address. An address has one only after it has refused a connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

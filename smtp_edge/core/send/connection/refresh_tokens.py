@@ -6,8 +6,6 @@ directory, with a digest of the operator's token. When the operator puts another
 longer matches, and the operator's token is used again.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -5,8 +5,6 @@ under way, and aiosmtplib drops those that no task is waiting for. Replies are l
 characters, because their texts end up in logs and bounces.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Opens the TCP connection to a mail server, racing its IPv6 and IPv4 addresses (RFC 8305) with aiohappyeyeballs."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from ipaddress import ip_address

@@ -5,8 +5,6 @@ the event loop closes the socket without reading the reply that has arrived. The
 A second descriptor keeps the socket open, so that the reply can still be read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -13,8 +13,6 @@ Mail for an address literal goes to that address. Hosts with invalid names are l
 members of the cluster by their addresses too. Only `find_exchangers` queries DNS.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Collection, Mapping, Sequence

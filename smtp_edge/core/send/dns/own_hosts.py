@@ -5,8 +5,6 @@ it. Mail moves freely between the members of a cluster, so that rule must treat 
 advertises by gossip the names and addresses at which it receives mail. No I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache

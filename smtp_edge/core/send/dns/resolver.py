@@ -3,8 +3,6 @@
 dnspython is large, and a node that only uses smart hosts never needs it, so `base.dns.client` is imported on first use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

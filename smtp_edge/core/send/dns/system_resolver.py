@@ -5,8 +5,6 @@ most one lookup at a time, in its own thread. Otherwise the event loop's few thr
 the name servers fail, a host keeps its last known addresses (as in RFC 8767).
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -4,13 +4,10 @@ The ssl library checks certificates against authorities and names. It cannot che
 are checked here after the handshake, before anything else is sent.
 """
 
-from __future__ import annotations
-
 import ssl
 import warnings
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, cast
 
 from cryptography import x509
 
@@ -25,10 +22,6 @@ from smtp_edge.core.send.tls.sessions import ResumingTls
 
 VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 OLD_VERSIONS = {"1.0": ssl.TLSVersion.TLSv1, "1.1": ssl.TLSVersion.TLSv1_1}
-_DER = 2
-"""The value of `_ssl.ENCODING_DER`."""
-OP_LEGACY_SERVER_CONNECT = 0x4
-"""OpenSSL's option for servers without secure renegotiation (RFC 5746). The ssl module names it from Python 3.12."""
 
 
 class TlsRefused(Exception):
@@ -102,7 +95,7 @@ def apply_bounds(context: ssl.SSLContext, settings: OutboundSettings, version_mi
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             context.minimum_version = OLD_VERSIONS[version_min]
         context.set_ciphers("DEFAULT:@SECLEVEL=0")
-        context.options |= OP_LEGACY_SERVER_CONNECT
+        context.options |= ssl.OP_LEGACY_SERVER_CONNECT  # for servers without secure renegotiation (RFC 5746)
         return
     context.minimum_version = VERSIONS[version_min or settings.tls_version_min]
     if settings.tls_ciphers:
@@ -121,7 +114,7 @@ def judge_session(tls: ssl.SSLObject | None, demand: TlsDemand) -> str:
     match demand.level:
         case Level.DANE:
             try:
-                return verify_chain(shown_chain(tls), demand.tlsa, demand.names, at=datetime.now(UTC))
+                return verify_chain(tls.get_unverified_chain(), demand.tlsa, demand.names, at=datetime.now(UTC))
             except DaneMismatch as error:
                 raise TlsRefused(f"DANE: {error}") from error
         case Level.VERIFIED:
@@ -139,15 +132,3 @@ def _check_names(tls: ssl.SSLObject, demand: TlsDemand) -> None:
         if any(name_matches(name, wanted) or name_matches(wanted, name) for wanted in demand.names):
             return
     raise TlsRefused(f"the certificate names none of {', '.join(demand.names)}")
-
-
-def shown_chain(tls: ssl.SSLObject) -> list[bytes]:
-    """Return the certificates that the server presented, in DER, with its own first.
-
-    `get_unverified_chain` is public since Python 3.13. Older versions have it only on the inner object.
-    """
-    holder = cast(Any, tls)
-    if hasattr(holder, "get_unverified_chain"):
-        return [bytes(certificate) for certificate in holder.get_unverified_chain() or ()]
-    chain = holder._sslobj.get_unverified_chain() or ()
-    return [certificate.public_bytes(_DER) for certificate in chain]

@@ -25,8 +25,6 @@ otherwise the name in the MX record. The same name is sent as SNI.
 Of two digests for the same usage and selector only the stronger counts (RFC 7671 section 9).
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Iterable, Sequence
@@ -146,7 +144,7 @@ def _is_usable(record: Tlsa) -> bool:
             x509.load_der_x509_certificate(record.data)
         else:
             load_der_public_key(record.data)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return False
     return True
 
@@ -179,7 +177,7 @@ def _matches(record: Tlsa, der: bytes) -> bool:
         try:
             key = x509.load_der_x509_certificate(der).public_key()
             der = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             return False
     digest = DIGESTS.get(record.matching)
     return record.data == (digest(der).digest() if digest else der)
@@ -220,7 +218,7 @@ def _issued(certificate: x509.Certificate, issuer_der: bytes) -> bool:
     try:
         issuer = x509.load_der_x509_certificate(issuer_der)
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return _is_authority(issuer)
 

@@ -23,8 +23,6 @@ testing   any            any                              allowed, what enforce 
 none      any            any                              allowed, as without a policy
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Sequence

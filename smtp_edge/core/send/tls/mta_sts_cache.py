@@ -5,8 +5,6 @@ for a bounded time; later refreshes delay no mail. A stored policy stays valid d
 max_age is over. The rules are in the module `mta_sts`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

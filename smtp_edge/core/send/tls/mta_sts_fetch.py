@@ -1,7 +1,5 @@
 """Fetches MTA-STS policies over verified HTTPS, with a size limit and without redirects (RFC 8461 section 3.3)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

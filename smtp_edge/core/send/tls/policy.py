@@ -29,8 +29,6 @@ confirmed by DNSSEC, by an MTA-STS policy, or by the operator. `TLS-Required: No
 the operator's floor. REQUIRETLS on a bounce (null reverse-path) is only a preference, so that the bounce is not lost.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from dataclasses import dataclass, replace

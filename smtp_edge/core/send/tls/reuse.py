@@ -11,8 +11,6 @@ connection for the second domain would try:
     dane                       opened under DANE for the same name, and match the second domain's TLSA records
 """
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import replace
 

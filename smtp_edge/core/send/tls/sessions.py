@@ -5,11 +5,8 @@ requirements, and only for `LIFETIME_S` after the handshake that checked the cer
 chain, so its sessions are never resumed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ssl
-import sys
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -18,11 +15,6 @@ from smtp_edge.core.send.tls.policy import Level, TlsDemand
 
 LIFETIME_S = 3600.0
 SESSIONS_MAX = 1000
-SUPPORTED = sys.version_info >= (3, 12, 7)
-"""Whether TLS sessions are resumed on this version of Python.
-
-Older versions leak 5 kB for each session that is read (https://github.com/python/cpython/issues/116810).
-"""
 
 _offered: ContextVar[ssl.SSLSession | None] = ContextVar("offered_tls_session", default=None)
 
@@ -89,7 +81,7 @@ class TlsSessions:
     def keep(self, endpoint: TlsEndpoint, tls: ssl.SSLObject | None, now: float) -> None:
         """Remember a connection's session. Call this after a reply, because TLS 1.3 tickets follow the handshake."""
         _, ends_at = self._kept.pop(endpoint, (None, now))
-        if not SUPPORTED or not isinstance(tls, ResumingTls) or endpoint.demand.level is Level.DANE:
+        if not isinstance(tls, ResumingTls) or endpoint.demand.level is Level.DANE:
             return
         if (session := tls.session) is not None:
             self._kept[endpoint] = session, ends_at if tls.session_reused else now + LIFETIME_S

@@ -15,8 +15,6 @@ The end is sent only after the whole message. If the remote replies earlier, a r
 error. Both end the session, because the remote could read our next command as mail data.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Generator
 
@@ -175,7 +173,7 @@ def _send_mail_data(
     return reply
 
 
-def _reset(connection: SmtpConnection, progress: TransactionProgress) -> Generator[Step, Reply, None]:
+def _reset(connection: SmtpConnection, progress: TransactionProgress) -> Generator[Step, Reply]:
     """Send RSET after a transaction that ended early. Raises ConnectionLost if the remote refuses."""
     reply = yield b"RSET\r\n"
     if not reply.positive:

@@ -9,8 +9,6 @@ A conversion harms a message if it breaks a signature, or turns an address in it
 message's history say which signature is broken.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -9,8 +9,6 @@ succeed. No I/O.
     HELO after a hang-up on EHLO   if it is 530, has the status 5.7.z, or mentions TLS, SSL or encryption
 """
 
-from __future__ import annotations
-
 import re
 
 from smtp_edge.core.send.attempt import SoftenedRefusal

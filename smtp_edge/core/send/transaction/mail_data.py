@@ -4,8 +4,6 @@ Mail data is stored dot-stuffed. It follows DATA as it is, and is unstuffed for 
 constant memory. If the file cannot be read completely, MailDataLost is raised before the last piece.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
@@ -16,7 +14,7 @@ from smtp_edge.core.send.attempt import DeliveryJob
 CHUNK_BYTES = 256 * 1024
 FINAL_DOT = b".\r\n"
 
-Pieces = AsyncGenerator[tuple[bytes, bool], None]
+Pieces = AsyncGenerator[tuple[bytes, bool]]
 """A generator of the pieces of a message to write to a connection, each with a flag that marks the last one."""
 
 

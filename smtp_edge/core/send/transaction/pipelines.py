@@ -17,8 +17,6 @@ connections busy that a smart host may get. A host that offers PIPELINING but mi
 for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

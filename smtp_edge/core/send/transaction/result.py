@@ -9,8 +9,6 @@ next MX host of the domain is tried, and a peer is considered full.
     DATA, dot    421, no status, x.3.z, x.4.z
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -11,8 +11,6 @@ has just accepted a message. A silent peer may be dead, and has to answer MAIL a
     a lost connection, or a timeout             is in doubt
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import takewhile

@@ -9,8 +9,6 @@ be a pattern such as `@domain`. A target that is a program, a file or an include
 cannot deliver to it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

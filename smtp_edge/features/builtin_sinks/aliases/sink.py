@@ -12,8 +12,6 @@ ORCPT and NOTIFY are kept, so that bounces name the address that the sender wrot
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

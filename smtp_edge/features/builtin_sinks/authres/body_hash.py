@@ -4,8 +4,6 @@ The `simple` form ignores empty lines at the end of a body. The `relaxed` form a
 space and removes whitespace at the end of a line. The tag `l=` limits the number of octets that are hashed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass

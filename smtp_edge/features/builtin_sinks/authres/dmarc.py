@@ -4,8 +4,6 @@ A DMARC record without a valid policy is an error, unless the record requests re
 `none`. Of RFC 9989, the test mode is followed; docs/rfc.md lists what is not. This module does no I/O itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

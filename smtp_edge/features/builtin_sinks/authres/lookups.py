@@ -1,7 +1,5 @@
 """Lets the SPF and DKIM libraries, which block in threads, use the DNS client on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import CancelledError

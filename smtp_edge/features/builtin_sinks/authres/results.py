@@ -4,8 +4,6 @@ Values that a sender controls (domains, addresses, selectors) are written as tok
 inject other results.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ dkimpy expects the whole message in memory. Here it gets only the header, and th
 itself. The sizes of signatures and keys, and the numbers of fields, signatures and ARC sets, are limited.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import re
@@ -135,7 +133,7 @@ def _parse(field: Field) -> dict[bytes, bytes]:
         return {}
     try:
         tags = dict(parse_tag_value(raw))
-    except (InvalidTagValueList, ValueError):
+    except InvalidTagValueList, ValueError:
         return {}
     return {} if tags.get(b"h", b"").count(b":") >= SIGNED_FIELDS_MAX else tags
 
@@ -191,7 +189,7 @@ def _judge(verify: Any, method: str) -> tuple[str, str]:
         return FAIL, "the body hash does not verify"
     except PartlySigned:
         return POLICY, "only a part of the body is signed"
-    except (dkim.KeyFormatError, dkim.UnknownKeyTypeError):
+    except dkim.KeyFormatError, dkim.UnknownKeyTypeError:
         return PERMERROR, "no usable key"
     except dkim.ValidationError as error:
         expired = str(error).startswith("x= value is past")

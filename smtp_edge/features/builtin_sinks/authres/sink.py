@@ -6,8 +6,6 @@ A message with several From domains passes only if all their policies allow it.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

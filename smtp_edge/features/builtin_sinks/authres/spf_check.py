@@ -3,8 +3,6 @@
 If the envelope sender is empty, as in a bounce, the HELO domain is checked instead (section 2.4).
 """
 
-from __future__ import annotations
-
 import ipaddress
 
 import spf

@@ -3,8 +3,6 @@
 The checks block on DNS queries, so the `authres` sink calls them in its own threads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

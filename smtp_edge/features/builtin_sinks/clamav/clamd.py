@@ -8,8 +8,6 @@ clamd.conf sets AlertExceedsMax or AlertEncrypted, clamd reports content that it
 name in place of a virus name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

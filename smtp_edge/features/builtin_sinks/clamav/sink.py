@@ -6,8 +6,6 @@ sink's `on_failure` setting decides what happens to the message.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Literal
@@ -76,7 +74,7 @@ class ClamAV(Sink):
         try:
             async with asyncio.timeout(CHECK_S):
                 reported = await self._probe()
-        except (ClamdError, OSError):
+        except ClamdError, OSError:
             self._check = None
             return
         if not reported:

@@ -5,8 +5,6 @@ charset lacks a character of the footer, plain text becomes UTF-8, and HTML gets
 cannot carry the result, for example because of a long line, the part becomes quoted-printable. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import base64
 import quopri
 import re
@@ -69,7 +67,7 @@ def append(part: TextPart, footer: Footer) -> TextPart | None:
     encoding = _find_encoding(part.fields)
     try:
         raw, charset = _extend(_decode(part.body, encoding), footer, media_type)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return None
     if not _can_carry(encoding, raw):
         encoding = "quoted-printable"

@@ -6,8 +6,6 @@ to UTF-8. Attachments, and text parts above `TEXT_BYTES_MAX`, are left unchanged
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import aclosing

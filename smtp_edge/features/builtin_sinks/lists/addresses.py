@@ -9,8 +9,6 @@ talk-owner@                                  the owners
 talk-bounces@ talk-bounces+TAG@              reverse-path of notices, and of posts; the tag identifies the member
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -9,8 +9,6 @@
 The subject is not read, because it is written for people, in any language.
 """
 
-from __future__ import annotations
-
 import re
 
 from smtp_edge.base.smtp.mime_parameters import find_keyword

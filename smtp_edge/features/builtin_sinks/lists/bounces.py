@@ -4,8 +4,6 @@ Bounces can be forged, so each member's copy of a post has its own envelope send
 counts only if it is sent to that address, which is known only to those who have seen the member's copy.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from smtp_edge.base.replies.failures import join_failure, read_failure

@@ -12,8 +12,6 @@ be forged, a command that changes the list takes effect only after it has been c
 mails back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from smtp_edge.features.builtin_sinks.lists.addresses import MailingList

@@ -4,8 +4,6 @@ The copy is in 7-bit form, so that every host takes the notice. Of a post that i
 has only the author, the subject and the start of the text.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable
 from contextlib import suppress

@@ -19,8 +19,6 @@ the list's bounce address, because some providers refuse an empty one. Mail to t
 loop can begin there.
 """
 
-from __future__ import annotations
-
 import email.policy
 import email.utils
 import secrets

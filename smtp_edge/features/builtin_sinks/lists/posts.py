@@ -12,8 +12,6 @@ stranger's post therefore gets the list's own From address, as with Mailman's `m
 fail DMARC because a subject tag or Reply-To has broken its signature.
 """
 
-from __future__ import annotations
-
 import email.header
 import email.utils
 import re

@@ -11,8 +11,6 @@ read is a fault too. The subject counts if it begins with a command.
     Eve <eve@example.org>
 """
 
-from __future__ import annotations
-
 import email.message
 import re
 import unicodedata

@@ -17,8 +17,6 @@ if it is called again after a crash. A client that sends an identical command tw
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -7,8 +7,6 @@ changes nothing.
 All calls block, so callers use a thread. The store is thread-safe.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import secrets

@@ -7,8 +7,6 @@ either finds the message already delivered or uses the same name, which can be l
 removes the files that earlier attempts left in `tmp`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib
@@ -192,7 +190,7 @@ def _make_directory(path: Path, mode: int) -> None:
 def _names(folder: Path) -> list[str]:
     try:
         return os.listdir(folder)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

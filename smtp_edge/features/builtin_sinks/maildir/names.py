@@ -5,8 +5,6 @@ characters, a leading dot and overlong names are refused. Case is ignored, and q
 section 4.1.2).
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import re

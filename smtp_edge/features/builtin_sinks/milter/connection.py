@@ -1,7 +1,5 @@
 """Connects to a milter and exchanges packets with it. The caller must set a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -13,8 +13,6 @@ table shows what each answer of the filter means.
 A protocol error, or a change that was not negotiated, raises `MilterError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from smtp_edge.features.builtin_sinks.milter.wire import (

@@ -4,8 +4,6 @@ A new body is placed under the header as the filter left it. The filter is respo
 describe the body, such as Content-Type, correct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from smtp_edge.features.builtin_sinks.milter.wire import (

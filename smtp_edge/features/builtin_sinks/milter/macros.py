@@ -3,8 +3,6 @@
 Macros are named values that describe the SMTP session, such as `client_addr`. They have the same names as in Postfix.
 """
 
-from __future__ import annotations
-
 from smtp_edge.envelope import BodyType, Client, Envelope, NameLookup, Recipient
 
 

@@ -3,8 +3,6 @@
 Invalid packets raise MilterError.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 

@@ -15,8 +15,6 @@ The answer ACCEPT ends only this filter's checks. The other sinks are still call
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import secrets

@@ -5,8 +5,6 @@
 Each packet from a filter is decoded into one of the values here. After a `MilterError` the connection is unusable.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import struct

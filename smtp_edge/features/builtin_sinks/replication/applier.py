@@ -7,8 +7,6 @@ therefore changes nothing and gets 250.
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -10,8 +10,6 @@ crash therefore never leaves a message half applied. The three tables above are 
 other table is created or altered.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Chooses the PostgreSQL or SQLite implementation for the database URL of a `replicate` or `applier` sink."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

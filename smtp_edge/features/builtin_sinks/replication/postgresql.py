@@ -9,8 +9,6 @@ it refuses, and all work happens in transactions without named prepared statemen
 another server connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

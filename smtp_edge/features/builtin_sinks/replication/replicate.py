@@ -7,8 +7,6 @@ the applier recognises the repeat by the change's version, which is its id in th
 Manual: docs/builtin-sinks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ tables, so `table_changes` checks each value against its column's kind. The trig
 blobs, because JSON has neither.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3
@@ -15,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from smtp_edge.features.builtin_sinks.replication.databases import (
     Applied,
@@ -86,7 +84,6 @@ _CONSTRAINTS: Mapping[int, type[Exception]] = {
     sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY: NotYet,
     sqlite3.SQLITE_CONSTRAINT_UNIQUE: Conflict,
 }
-_Answer = TypeVar("_Answer")
 
 
 class SQLite:
@@ -183,13 +180,13 @@ class SQLite:
 
     # -- the thread ----------------------------------------------------------------------------------------------------
 
-    async def _do(self, work: Callable[[sqlite3.Connection], _Answer]) -> _Answer:
+    async def _do[Answer](self, work: Callable[[sqlite3.Connection], Answer]) -> Answer:
         """Run `work` in one transaction in the database's thread. It finishes even if the caller is cancelled.
 
         Raises Unavailable, Poisoned or NotYet.
         """
 
-        def run() -> _Answer:
+        def run() -> Answer:
             with _translated():
                 if self._connection is None:
                     self._connection = self._open()

@@ -17,8 +17,6 @@ A document is signed (`Smtpmesh-Signature: sha256=HEX`, HMAC-SHA256 of its bytes
 anyone who can send mail could write into the table.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac
@@ -211,7 +209,7 @@ def _is_unicode(value: object) -> bool:
     """Return True if a JSON value can be encoded as UTF-8, which excludes unpaired surrogates."""
     try:
         json.dumps(value, ensure_ascii=False, default=str).encode()
-    except (UnicodeEncodeError, RecursionError):
+    except UnicodeEncodeError, RecursionError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Names a DNS block list or allow list, and decides which of its answers mean that something is listed (RFC 5782)."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

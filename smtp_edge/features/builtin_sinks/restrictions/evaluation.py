@@ -10,8 +10,6 @@ Two deferrals wait for what comes later. `defer_if_reject` replaces a permanent 
 deciding anything. Unlike in Postfix, a reply does not repeat the name or address that it is about.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Mapping, Sequence

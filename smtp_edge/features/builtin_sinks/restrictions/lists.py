@@ -1,7 +1,5 @@
 """Parses lists of restrictions that are written in Postfix's words, such as `reject_rbl_client zen.example`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Asks the DNS about clients, domains and lists. A query that fails is never taken for a name that does not exist."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import secrets

@@ -1,7 +1,5 @@
 """Checks the form of host names, and lists the keys under which Postfix's access(5) looks up names and addresses."""
 
-from __future__ import annotations
-
 from router.addresses import split_address, unquote
 from smtp_edge.base.dns.client_names import is_hostname
 from smtp_edge.base.tables.address_keys import list_address_keys, split_extension

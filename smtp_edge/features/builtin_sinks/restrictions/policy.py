@@ -4,8 +4,6 @@ A request and its answer are lines of `name=value`, followed by an empty line. E
 that a late answer can never be taken for the answer to another request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

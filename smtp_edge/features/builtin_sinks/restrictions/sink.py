@@ -6,8 +6,6 @@ The lists about the client, HELO, the sender and the recipient all run at RCPT, 
 Settings: docs/checks.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ They are those of Postfix 3.7. A parameter that is not listed has an empty defau
 `myhostname`, `mydomain` and `mynetworks` depend on the machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

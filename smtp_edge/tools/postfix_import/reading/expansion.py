@@ -7,8 +7,6 @@ ${{left} < {right} ? {a} : {b}}     a comparison of numbers or texts, or with `<
 $$                                  a dollar sign
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable

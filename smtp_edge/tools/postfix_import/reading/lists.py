@@ -3,8 +3,6 @@
 Where an item has no equivalent, the result matches less than the original, and the report says so.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 This is the only module of the import that reads files, runs `postconf` and `postmap`, or resolves names.
 """
 
-from __future__ import annotations
-
 import codecs
 import pwd
 import re
@@ -101,7 +99,7 @@ class Machine:
             return []
         try:
             answers = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             return []
         return list(dict.fromkeys(str(address[0]) for *_, address in answers))
 
@@ -165,10 +163,10 @@ def _read(path: Path) -> str:
 def _exists(path: Path) -> bool:
     """Return True if a path exists, or if it may exist in a folder that this user cannot enter."""
     try:
-        path.stat()  # from Python 3.14 on, `exists` hides the refusal
+        path.stat()  # `exists` would hide the refusal
     except PermissionError:
         return True
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

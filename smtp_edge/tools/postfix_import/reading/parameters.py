@@ -1,7 +1,5 @@
 """Gives the parameters of Postfix as one of its services sees them, and records what the import does with each."""
 
-from __future__ import annotations
-
 import re
 from itertools import takewhile
 

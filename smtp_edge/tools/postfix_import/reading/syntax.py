@@ -3,8 +3,6 @@
 Error messages never quote the text, because it may contain passwords.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The node reads Postfix's files where they are, so that whatever updates them kee
 to learn the next hops and actions that they contain, and to find out early if the node would refuse one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -21,7 +19,7 @@ from smtp_edge.base.tables.mysql import Mysql
 from smtp_edge.base.tables.regexp import RegexpRules
 from smtp_edge.base.tables.rules import split_negation
 from smtp_edge.base.tables.sql import Postgresql
-from smtp_edge.base.tables.text import C, Keys, parse_skipping
+from smtp_edge.base.tables.text import Content, Keys, parse_skipping
 from smtp_edge.config.named_files import DATABASE_TYPES
 from smtp_edge.config.tables import Skip, TableError, skip_nothing
 from smtp_edge.config.values.table_names import (
@@ -194,7 +192,7 @@ class TableFinder:
             self._parameters.miss(self._parameter, f"the node reads {path}, which was edited after postmap indexed it")
         return _build_plain(f"{name.type}:{path}", name.type, parse_table("\n".join(line for _, line in lines)))
 
-    def _parse_file(self, path: str, parse: Callable[[str, Skip], C]) -> tuple[C, list[tuple[int, str]]]:
+    def _parse_file[C: Content](self, path: str, parse: Callable[[str, Skip], C]) -> tuple[C, list[tuple[int, str]]]:
         """Parse a file as the node will. Return its content and the lines that are not skipped. Raises Unusable."""
         try:
             text = self._machine.read(path)

@@ -3,8 +3,6 @@
 The priorities of the sinks follow the order of Postfix's ADDRESS_REWRITING_README.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

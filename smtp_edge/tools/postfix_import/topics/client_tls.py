@@ -1,7 +1,5 @@
 """Translates the TLS levels of Postfix's SMTP client. No next hop gets a lower level than it had."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

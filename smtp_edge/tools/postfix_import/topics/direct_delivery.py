@@ -4,8 +4,6 @@ Postfix can have several transports that deliver directly, but the node has one 
 the default transport, and the limits of the others go to the domains that use them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Reads the four classes of domains that Postfix accepts mail for from anyone (its ADDRESS_CLASS_README)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from smtp_edge.tools.postfix_import.draft import Draft

@@ -3,8 +3,6 @@
 A check that the node cannot make closes the listener, so that no mail passes which Postfix would have stopped.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import get_args

@@ -1,7 +1,5 @@
 """Translates the SMTP services of master.cf into [[listener]] sections: addresses, TLS, logins and limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

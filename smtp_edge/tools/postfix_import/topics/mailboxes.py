@@ -4,8 +4,6 @@ The node cannot write to the mailboxes of accounts, because it does not run as r
 accounts, so their mail follows root's alias. The import can take `mydestination` if no other mail ends in a mailbox.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ Each smart host gets the login, TLS level, source address and limits that Postfi
 are parameters of the transport's service in master.cf, with the prefix `smtp_` or `lmtp_`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Translates how long Postfix keeps mail, how often it retries, and what it tells senders and the postmaster."""
 
-from __future__ import annotations
-
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.tools.postfix_import.draft import Draft
 from smtp_edge.tools.postfix_import.reading.parameters import Parameters

@@ -4,8 +4,6 @@ One that only concerns how Postfix works inside is not needed. Any other is not 
 because the import cannot tell a typing error from a parameter of a later version.
 """
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatchcase
 

@@ -7,8 +7,6 @@ listener can express, the `restrictions` sink runs them as well.
 A `permit_` word without a translation is left out, and any other such word becomes `defer`. Both can only refuse more.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator, Sequence

@@ -9,8 +9,6 @@ Postfix decides in this order (trivial-rewrite(8)), and the routes are built so 
     5. `default_transport` and `relayhost`       the route `default`
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A lane is a route with two providers of its own, its own mail, and the record of what became of each message."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

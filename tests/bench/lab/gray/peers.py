@@ -1,7 +1,5 @@
 """Plays the faults of a node that is half dead, one after the other, in a cluster of three."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

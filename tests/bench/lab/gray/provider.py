@@ -1,7 +1,5 @@
 """An imitated provider with STARTTLS, AUTH and PIPELINING, which can hang, slow down, defer or drop packets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

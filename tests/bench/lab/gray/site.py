@@ -1,7 +1,5 @@
 """Real nodes with default settings, and Postfix, before the providers of some lanes. Call `ground.enter` first."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -4,8 +4,6 @@ The account is the demo's (smtp_edge/tools/demo/ledger.py): lost is what was ans
 second copy has a reason (who was killed between which two things), or it is unexplained.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -3,8 +3,6 @@
 It imports nothing of this checkout, so that it can run an earlier release too.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import runpy

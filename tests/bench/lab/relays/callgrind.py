@@ -4,8 +4,6 @@ The node's clock is slowed down as much as its work (`slow_clock.py`), so that i
 On a very busy machine, counts still differ by some percent. Compare those that took about the same time.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

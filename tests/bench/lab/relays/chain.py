@@ -6,8 +6,6 @@ The first relay stands in the namespace of the bench itself, the sink in that of
 address of its own, `10.77.0.N`, and a route to its neighbours' addresses and to nobody else's.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What takes part in a comparison: how it is configured, as a command in the foreground, and why it may be missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

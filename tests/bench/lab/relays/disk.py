@@ -1,7 +1,5 @@
 """How fast a disk keeps what it promises: small appends, each made durable before the next (fdatasync)."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

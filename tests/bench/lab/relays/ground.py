@@ -4,8 +4,6 @@ The command starts itself again under unshare(1), once: loopback is then nobody 
 mounted goes away with the last process. Needs root, for Postfix too, which changes users.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

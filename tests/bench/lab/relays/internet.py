@@ -10,8 +10,6 @@ time, and its greeting by one more for the TCP handshake. No packet is lost, and
 Everything must run in a network namespace of its own, because the hosts listen on port 25 of all addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import contextlib

@@ -4,8 +4,6 @@ Under TLS the one side is a client of our own (sender.py), for all relays alike:
 processor time than smtp-source, so figures with and without TLS are not to be compared, but ratios are.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

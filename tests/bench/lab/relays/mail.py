@@ -1,7 +1,5 @@
 """Builds the mail that benchmarks send. Each function takes the size of the body, and ends lines with LF."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """A running node or Postfix, and the processor time that its work and its commands cost."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import shutil

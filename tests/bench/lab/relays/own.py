@@ -1,7 +1,5 @@
 """smtpmesh itself as a contender: one node, one smart host, everything else as it comes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Both are private instances below their folder: nothing of the machine's own mail system is read but the programs.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """A relay as a process that can be started, killed, started again, looked at, and is gone at the end."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ The distance is a proxy that delays all bytes by half the round-trip time in eac
 more round trip for the TCP handshake. It loses no packets and does not limit the bandwidth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

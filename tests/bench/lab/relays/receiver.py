@@ -6,8 +6,6 @@ It shares no code with the relay, keeps no mail, and is fast: of SMTP it knows w
 is in the kernel when its 250 goes out, so that kill -9 loses none. Lines: number, monotonic seconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@ Python is one program. So py-spy (`pip install py-spy`) samples the source file 
 the interpreter's time is divided in the same proportions. A built-in function counts for the file that calls it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import re

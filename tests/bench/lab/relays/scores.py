@@ -4,8 +4,6 @@ A round is every contender once with the same mail, one after the other. Ratios 
 and to the lower processor time of the yardsticks, each by itself: a badly tuned yardstick gives no advantage.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Iterable, Sequence

@@ -11,8 +11,6 @@ The envelope is pipelined, and nothing is computed for a message but its number:
 it measures. Its output is JSON: messages begun and accepted, seconds, processor seconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64
@@ -224,7 +222,7 @@ class Session(asyncio.Protocol):
         try:
             raw, context = self._transport, self._post.context
             transport = await loop.start_tls(raw, self, context, server_hostname="localhost")
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             self.end()
             return
         assert transport is not None

@@ -5,8 +5,6 @@ instructions. They cannot be subtracted, because their work depends on the mail:
 while its figures change. This file imports nothing of the project, so that it runs earlier releases too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import signal

@@ -4,8 +4,6 @@ What is timed is the way of all messages: from the first connection of the gener
 How many they are follows from the rate that the warm-up showed, so that slow and fast relays run equally long.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

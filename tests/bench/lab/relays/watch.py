@@ -1,7 +1,5 @@
 """What a relay uses while something happens to it: memory, file descriptors, and how much mail has passed."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """A smart host with limits and its backup, and the events that tests of limits report to an engine."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossip.linkstate import LimitUse, Load, Snapshot

@@ -1,7 +1,5 @@
 """The routing engine obeys the pauses that a provider's API asks for, and the limits that it reports."""
 
-from __future__ import annotations
-
 from router.decision import AttemptOutcome, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.limits.limit import parse_limit

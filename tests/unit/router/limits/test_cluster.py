@@ -1,7 +1,5 @@
 """The routing engine keeps to limits, leaves a host whose quota is used up, and learns from refusals."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

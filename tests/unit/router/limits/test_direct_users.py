@@ -1,7 +1,5 @@
 """The direct users of an account follow from its limits and the list of members alone."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

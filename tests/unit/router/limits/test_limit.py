@@ -1,7 +1,5 @@
 """The notation of limits, and the time slots in which quotas are counted."""
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Limiters keep to configured rates, and find the limits of a host for which none are configured."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """Relays keep to a quota together, whatever happens to gossip, and can use nearly all of it."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Collection

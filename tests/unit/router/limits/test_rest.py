@@ -1,7 +1,5 @@
 """An account that no node uses takes no part in the rounds, and is ready for mail all the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Relays find out whether a learned rate is for the account, and only then keep their mail from each other."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

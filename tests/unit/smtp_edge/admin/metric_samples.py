@@ -1,7 +1,5 @@
 """A sample in which every metric has a value, and an HTTP client that scrapes a metrics server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime, timedelta

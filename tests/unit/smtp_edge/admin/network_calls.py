@@ -1,7 +1,5 @@
 """Calls to an admin server over TCP and TLS, as from another machine."""
 
-from __future__ import annotations
-
 import socket
 
 import grpc

@@ -1,7 +1,5 @@
 """The handlers of admin calls, called without gRPC."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every term reaches the field of its name: all values differ, so that none can stand in for another."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The routing table reports the configured limits of exits, and how much of each is in use."""
 
-from __future__ import annotations
-
 import random
 
 from router.decision import ExitHop, Hop, HopKind

@@ -1,7 +1,5 @@
 """Why a message waits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from router.decision import CandidateVerdict, HopState, RouteQuery

@@ -1,7 +1,5 @@
 """Typed dates, the merging of several nodes' answers, and `find` and `report` against real admin servers."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """Every cause of a finding has the same subject and level in every view, and an entry on the on-call page."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

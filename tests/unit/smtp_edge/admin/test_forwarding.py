@@ -1,7 +1,5 @@
 """A forwarded call reaches a member that is known by name and has moved, and tells whether a silent one runs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Which parts of the history are called missing, by what the nodes saw of each other."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.admin.client.gaps import LATE_S, merge_presences

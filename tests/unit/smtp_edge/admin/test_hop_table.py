@@ -1,7 +1,5 @@
 """The routing table marks what is only assumed."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.admin.hop_table import format_cells, list_legend

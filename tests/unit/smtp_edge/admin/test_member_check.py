@@ -1,7 +1,5 @@
 """Over a network only members are answered: a revoked certificate still opens TLS, and nothing behind it."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Metrics: every value under its name, names by the conventions, labels bounded, the small HTTP server."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

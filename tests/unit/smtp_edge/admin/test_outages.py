@@ -141,7 +141,7 @@ def test_a_stored_hang_counts_only_until_its_last_failure():
 def test_an_outage_ends_when_the_first_node_can_use_the_provider_again():
     down = {"subject": "host:main", "kind": "failure", "since_unix_s": 10, "ended": True}
     outage_logs = [pb.ListSightingsResponse(sightings=[down | {"until_unix_s": until_s}]) for until_s in (40, 42)]
-    (outage,) = merge_sightings(list(map(NodeAnswer, "ab", outage_logs)), 0, 100).outages
+    (outage,) = merge_sightings(list(map(NodeAnswer, "ab", outage_logs, strict=True)), 0, 100).outages
     assert (outage.until_unix_s, outage.out_s) == (40, 30)
 
 

@@ -1,7 +1,5 @@
 """Messages a second from counters."""
 
-from __future__ import annotations
-
 from smtp_edge.admin.client.rates import Key, Rates
 
 KEY = Key("mx1", "default", "host:a", "accepted")

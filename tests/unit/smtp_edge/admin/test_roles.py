@@ -1,7 +1,5 @@
 """Who may read and who may make changes at each address of the admin service, without a network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from types import SimpleNamespace

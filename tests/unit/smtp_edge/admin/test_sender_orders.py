@@ -1,7 +1,5 @@
 """The stop that covers a row of the console, and the verdict on an order that a node lacks."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.admin.client.sender_orders import SILENT, find_stop, judge_order

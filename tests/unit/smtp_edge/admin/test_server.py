@@ -1,7 +1,5 @@
 """Who may call the admin service, what a generic client finds there, and what a caller hears who may not."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """The router's terms and the ids of next hops, as people get to read them."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import Rule

@@ -1,7 +1,5 @@
 """Authenticators are started before the first question and stopped after the last, all of them or none."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

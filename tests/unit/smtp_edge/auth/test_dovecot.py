@@ -1,7 +1,5 @@
 """Passwords checked by a real Dovecot, and by liars on its socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Guessing passwords: who is not listened to, and who still is."""
 
-from __future__ import annotations
-
 import itertools
 
 from smtp_edge.auth.guard import HOUR_S, NAMES_MAX, REPEATS_PER_MINUTE, Guard, Rates

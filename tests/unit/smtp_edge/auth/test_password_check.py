@@ -1,7 +1,5 @@
 """What a listener answers to a login, whatever its password backend does."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock, PropertyMock
 
 import pytest

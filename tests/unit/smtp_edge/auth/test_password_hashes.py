@@ -1,7 +1,5 @@
 """Hashes that other programs made: doveadm, openssl, and libxcrypt's own test vectors."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

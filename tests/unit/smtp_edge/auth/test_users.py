@@ -1,7 +1,5 @@
 """The users file, the sender map, and authenticators from the configuration."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Its input is a JSON list of command lines. It imports nothing of the project but the command itself.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import nullcontext

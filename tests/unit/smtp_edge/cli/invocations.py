@@ -1,7 +1,5 @@
 """Runs commands against a served view of a node, and reads the tables that they print."""
 
-from __future__ import annotations
-
 import re
 
 from click.testing import CliRunner, Result

@@ -1,7 +1,5 @@
 """Commands that concern the machine: every worker is asked, and what each says or does not say is told."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How `smtpmesh` finds its commands."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Every question of the command line against a real admin server, through click's runner."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

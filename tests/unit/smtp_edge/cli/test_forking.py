@@ -1,7 +1,5 @@
 """A command that uses gRPC can start other programs, as `apply` under sudo starts `ssh`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

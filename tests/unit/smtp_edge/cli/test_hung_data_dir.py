@@ -1,7 +1,5 @@
 """Commands find a node whose data folder cannot be listed, because its disk hangs."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each input of a command has a limit, and a wrong file gets a short refusal."""
 
-from __future__ import annotations
-
 import io
 import re
 from pathlib import Path

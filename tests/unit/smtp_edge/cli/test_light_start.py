@@ -1,7 +1,5 @@
 """The command starts lightly: scripts call it often. Counted in modules, as times depend on the machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import smtplib

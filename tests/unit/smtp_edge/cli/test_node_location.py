@@ -1,7 +1,5 @@
 """A node that runs can be asked whatever else is wrong in its configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

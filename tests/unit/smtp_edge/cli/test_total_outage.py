@@ -1,7 +1,5 @@
 """No command makes a host or node look healthy while it takes no mail."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import HopState

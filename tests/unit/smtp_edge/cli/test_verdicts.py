@@ -1,7 +1,5 @@
 """The routing table and its legend."""
 
-from __future__ import annotations
-
 from router.decision import CandidateVerdict
 from smtp_edge.admin.hop_table import VERDICTS
 from smtp_edge.cli.watch.routing import show_routes

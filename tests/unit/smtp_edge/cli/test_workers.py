@@ -1,7 +1,5 @@
 """`init --workers`, `workers N` and `renew`: what several processes need is issued, and the rest stays as it was."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tomllib

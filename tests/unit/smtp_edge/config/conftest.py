@@ -1,7 +1,5 @@
 """The folder of a node, for tests that load a configuration file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

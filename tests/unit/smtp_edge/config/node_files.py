@@ -1,7 +1,5 @@
 """A valid node.toml, and the errors and warnings that loading a file gives."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Two configurations are compared by the names of settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

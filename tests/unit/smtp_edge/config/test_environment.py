@@ -1,7 +1,5 @@
 """`${NAME}` in the values of a configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

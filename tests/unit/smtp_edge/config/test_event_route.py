@@ -1,7 +1,5 @@
 """The name under which delivery events are routed and counted must not be that of a route for mail."""
 
-from __future__ import annotations
-
 from smtp_edge.config import event_route
 from tests.unit.smtp_edge.config.checks.route_settings import load
 

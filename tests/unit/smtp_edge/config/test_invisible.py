@@ -1,7 +1,5 @@
 """An invisible character in a table or list is dropped, or named with its place. It never hides an entry silently."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A mistake is reported with its file and line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Every mistake of a configuration, with its exact sentence; and all of them at once."""
 # ruff: noqa: E501  (a row is a mistake and its sentence)
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

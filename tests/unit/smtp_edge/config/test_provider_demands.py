@@ -1,7 +1,5 @@
 """Only fields that name recipients, values, a template or a time tie a message to a provider."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

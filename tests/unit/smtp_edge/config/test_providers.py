@@ -1,7 +1,5 @@
 """`provider` fills in what a section leaves out, and `limits` reach the router."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

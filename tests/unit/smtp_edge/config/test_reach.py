@@ -1,7 +1,5 @@
 """`reached_by` in the shared file becomes `elsewhere` at the nodes that it does not name."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.binding import LOCAL

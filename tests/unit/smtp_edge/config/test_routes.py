@@ -1,7 +1,5 @@
 """From the configuration to classes, exits and what listeners may promise."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

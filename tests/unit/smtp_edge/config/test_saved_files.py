@@ -1,7 +1,5 @@
 """Each kind of file that a configuration can name gives the same result, however an editor has saved it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

@@ -1,7 +1,5 @@
 """node.toml and the cluster.toml that it includes: merging, the file that an error names, and the named files."""
 
-from __future__ import annotations
-
 import copy
 import random
 from pathlib import Path

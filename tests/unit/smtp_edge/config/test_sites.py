@@ -1,7 +1,5 @@
 """The `[[site]]` sections, and routes with smart hosts after `mx`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

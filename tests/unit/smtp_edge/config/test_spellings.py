@@ -1,7 +1,5 @@
 """Every setting and table that takes an address or a domain decides alike for all spellings, on both sides."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Callable
 from datetime import UTC, datetime

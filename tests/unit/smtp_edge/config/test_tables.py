@@ -1,7 +1,5 @@
 """Lines of tables as people and spreadsheets write them are understood, or named as mistakes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Files as editors, Windows and spreadsheets save them: the same result, or the cause by name."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from pathlib import Path

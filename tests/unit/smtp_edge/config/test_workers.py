@@ -1,8 +1,6 @@
 """What a worker is, from the settings of its node; and what would keep workers from running side by side."""
 # ruff: noqa: E501  (a row is an error and its sentence)
 
-from __future__ import annotations
-
 import sqlite3
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives an operator's orders to the queue of a dispatcher's test bench."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrderResult

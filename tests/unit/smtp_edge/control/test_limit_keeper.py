@@ -1,7 +1,5 @@
 """The use of quotas and what hosts have revealed outlive the process, and operators hear of limits."""
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Mapping

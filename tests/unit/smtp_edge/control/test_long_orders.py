@@ -1,7 +1,5 @@
 """An order for a message with several pages of deliveries."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An order changes only its own part of what a waiting delivery remembers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

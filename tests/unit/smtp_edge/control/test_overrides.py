@@ -1,7 +1,5 @@
 """Orders carried out: kept before they are applied, back after a restart, told once; and pins end by themselves."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Orders on disk: whole or not at all, and nothing is guessed about a file that is damaged."""
 
-from __future__ import annotations
-
 import json
 import os
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Orders about the queue, around a real store and dispatcher: what is on disk, in memory, under way, and in a race."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

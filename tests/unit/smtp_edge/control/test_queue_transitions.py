@@ -1,7 +1,5 @@
 """What an operator's order makes of a delivery: a table, and what must not be lost by it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Every kind of order against every way in which a node can miss it, with real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The figures are counts, so no clock is involved. Timers only add work, and so th
 If a change has to raise a bound, run `bench production` before and after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import sqlite3

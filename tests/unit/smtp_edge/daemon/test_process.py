@@ -1,7 +1,5 @@
 """The process of a node: its event loop and its end."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

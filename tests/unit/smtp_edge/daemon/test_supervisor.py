@@ -1,7 +1,5 @@
 """When a worker that died is started again, and when all end with one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A node that starts before its database or its address waits for them, and can be stopped meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The feed of events: who gets what, what is lost when somebody is slow, and how it ends."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The other nodes report the mail that is left on an absent node, and no mail that it has sent or that was taken."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.simulation import Mesh

@@ -1,7 +1,5 @@
 """Which changes of the file reach the next hops of a running node."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.settings import Settings

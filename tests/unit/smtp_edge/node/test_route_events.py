@@ -1,7 +1,5 @@
 """Drains of any node are events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossip.linkstate import NodeId, NodeInfo, NodeRecord, Snapshot

@@ -1,7 +1,5 @@
 """What a node does when other relays have taken over the queue of a dead one."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Real folders for `smtpmesh apply`. The receivers run in the test's process, and `Scene` stands in for the nodes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

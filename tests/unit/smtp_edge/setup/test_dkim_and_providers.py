@@ -1,7 +1,5 @@
 """Signatures leave out what the providers replace, and `check-config` names the conflicts that remain."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A node warns of a DKIM record that is missing or wrong, and failing DNS is no evidence either way."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

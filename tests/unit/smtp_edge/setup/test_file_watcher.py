@@ -1,7 +1,5 @@
 """Changed certificates and secrets come into use by themselves, and unusable ones leave the previous content in use."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import timedelta
 from pathlib import Path

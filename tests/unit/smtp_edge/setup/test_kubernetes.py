@@ -1,7 +1,5 @@
 """The certificates of pods, which pods are forgotten, and how long a pod waits before it stops."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A running node tries its files whenever a change could keep it from starting again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from smtp_edge.config.shared_file import read_sources

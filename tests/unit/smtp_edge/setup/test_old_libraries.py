@@ -1,7 +1,5 @@
 """The warnings about old libraries name what will not work."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.settings import NodeSettings, QueueSettings, Settings

@@ -1,7 +1,5 @@
 """An edited file keeps its encoding, and each of its lines keeps its line end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

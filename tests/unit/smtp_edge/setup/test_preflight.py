@@ -1,7 +1,5 @@
 """What `check-config` warns of, beyond the configuration itself."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reading the configuration again: whole or not at all, one at a time, with an answer that names settings."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A running node warns of a queue that it could not open again, and of a new address that it could not listen on."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

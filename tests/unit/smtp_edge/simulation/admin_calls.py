@@ -1,7 +1,5 @@
 """Makes admin calls at a simulated relay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from smtp_edge.admin.calls.table import Calls

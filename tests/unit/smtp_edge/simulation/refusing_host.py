@@ -1,7 +1,5 @@
 """How soon a smart host that refuses all mail must be reported and used again."""
 
-from __future__ import annotations
-
 from router.decision import Hop, HopState
 from smtp_edge.simulation import Mesh
 

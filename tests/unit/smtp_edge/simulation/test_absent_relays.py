@@ -1,7 +1,5 @@
 """A relay that is gone leaves its rate to the others, and one that has stopped leaves them its quota too."""
 
-from __future__ import annotations
-
 import pytest
 
 pytestmark = pytest.mark.slow

@@ -1,7 +1,5 @@
 """What the commands and the console say about a backlog, from the answers of real nodes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Backlogs in a cluster: all exits finish together, no mail wanders or stays behind, and other mail gets past."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whole relays on a provider's bad day: good mail does not bounce, and bad mail does not reach a second provider."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The limits of a smart host also hold for mail that a `route` sink, such as a transport table, sends there."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.simulation import Mesh

@@ -1,7 +1,5 @@
 """A link that is declared as closed is not dialled and raises nothing. Any other dead link is reported."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A short day of `bench routing_day`: whatever breaks, every message arrives once."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bench.fault_trials.routing_day import Pace, play

@@ -1,7 +1,5 @@
 """An unanswered attempt holds nothing that other mail needs, and a late reply is no outage."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.simulation import HostReply

@@ -1,7 +1,5 @@
 """Direct delivery in virtual time: sites, throttles, blocked addresses and routes with a fallback host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

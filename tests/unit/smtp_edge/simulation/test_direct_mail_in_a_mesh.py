@@ -1,7 +1,5 @@
 """Mail for MX hosts finds the only node that reaches them, from two branches behind a head office."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

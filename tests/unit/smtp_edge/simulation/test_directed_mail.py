@@ -1,7 +1,5 @@
 """Mail fails over whoever has chosen its hosts. `test_gate.py` has all reasons; here whole nodes meet real faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.base.monitoring.causes import CRITICAL

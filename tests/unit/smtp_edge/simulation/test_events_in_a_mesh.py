@@ -1,7 +1,5 @@
 """Delivery events cross the mesh to the node that reaches their endpoint, and to no other endpoint."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Meshes from files: a node's own configuration, and topologies and scenarios for tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The findings of simulated relays: from a real fault, through the facts, to one finding for the cluster."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

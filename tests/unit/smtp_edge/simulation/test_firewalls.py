@@ -1,7 +1,5 @@
 """A node that cannot reach a provider leaves all of its limits to the nodes that can, and sends through them."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.settings import QueueSettings

@@ -1,7 +1,5 @@
 """What clients that may not relay send to a gateway neither stops other mail nor causes bounces to forged senders."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`Mesh.graph`: the routing graph of a simulated relay."""
 
-from __future__ import annotations
-
 import networkx as nx
 import pytest
 

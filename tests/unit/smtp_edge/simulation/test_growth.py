@@ -1,7 +1,5 @@
 """Nodes with very many routes, and messages with many deliveries."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.checks.configuration import find_warnings

@@ -1,7 +1,5 @@
 """A host that answers probes and finishes no mail is left within seconds, and one that only looks so is not."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.base.monitoring.causes import CRITICAL, WARNING

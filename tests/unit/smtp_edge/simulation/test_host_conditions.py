@@ -1,7 +1,5 @@
 """The routing table, the graph, the metrics and the console agree on whether a smart host takes mail."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.admin.calls.table import Calls

@@ -1,7 +1,5 @@
 """Modelled smart hosts answer as real ones do, and the relay acts on their answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A simulated node whose disk hangs says so, is avoided, and returns to service."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.base.monitoring.causes import Cause

@@ -1,7 +1,5 @@
 """Whole relays in virtual time keep to the limits of a host, through restarts and partitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import Hop

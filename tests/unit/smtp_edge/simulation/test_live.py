@@ -1,7 +1,5 @@
 """`smtpmesh simulate --from-live`: a running cluster as a mesh."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The simulated mesh: mail is accounted for through every failure, and the same calls are the same run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """At a branch, the routing table shows the paths to the providers, and every answer names the true cause of a stop."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

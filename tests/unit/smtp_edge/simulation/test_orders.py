@@ -1,7 +1,5 @@
 """Drains, pins and policies of a whole mesh in virtual time: nothing is lost, doubled, or sent where it may not go."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

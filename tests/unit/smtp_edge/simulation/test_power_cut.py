@@ -1,7 +1,5 @@
 """A simulated power cut leaves exactly what was synced."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

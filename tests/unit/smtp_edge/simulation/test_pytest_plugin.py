@@ -1,7 +1,5 @@
 """The plugin as its users have it: the examples of the documentation are run, and a failure shows the timeline."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

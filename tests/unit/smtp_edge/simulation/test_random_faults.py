@@ -1,7 +1,5 @@
 """The production code keeps the invariants of custody under random faults, and the search notices when it does not."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

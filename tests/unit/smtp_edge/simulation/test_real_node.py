@@ -1,7 +1,5 @@
 """A simulated relay is a real node: it has the features and the timeouts of one, and says what it leaves out."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import warnings

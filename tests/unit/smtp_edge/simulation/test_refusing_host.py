@@ -1,7 +1,5 @@
 """One of several equal hosts refuses all mail: others carry it, nothing bounces, and it is used again afterwards."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.simulation import HostReply, Mesh

@@ -1,7 +1,5 @@
 """A node comes to rest: after many domains, and with much mail for a dead host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A route can give its mail a lifetime of its own, after which no attempt begins."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The availability, reliability and capacity that a relay advertises, compared with the simulator's true values."""
 
-from __future__ import annotations
-
 from statistics import mean
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A relay whose only exit refuses a message asks the exit of another relay before the message bounces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The capacities in the routing table account for the mail that leaves."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import RouteQuery

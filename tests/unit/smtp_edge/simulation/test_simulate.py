@@ -1,7 +1,5 @@
 """`smtpmesh simulate` from its files to its pictures, and what it says of files that are wrong."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Only a few members connect to an account with small limits, and a machine's workers test a host only once."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulation notices mail that waits beside an idle exit, and accepts the waits that the manual describes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

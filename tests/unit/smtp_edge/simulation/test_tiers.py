@@ -1,7 +1,5 @@
 """Whole relays in virtual time prefer the cheap provider, overflow to the dear one, and share exits among routes."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.simulation import HostReply

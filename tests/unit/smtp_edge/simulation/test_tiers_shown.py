@@ -1,7 +1,5 @@
 """What the commands, the console, the report and the log say about tiers, from the answers of real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

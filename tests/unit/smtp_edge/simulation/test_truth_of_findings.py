@@ -1,7 +1,5 @@
 """The findings agree with the faults that were played."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.long_form import for_release

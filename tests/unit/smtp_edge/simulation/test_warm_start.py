@@ -1,7 +1,5 @@
 """Whole relays remember a smart host's connections across a kill, and tell each other."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.simulation import Mesh

@@ -1,7 +1,5 @@
 """What-if against reality: predict, make it happen, measure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The three relays of `docs/architecture.md` behave as that page says."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import RouteQuery, Rule

@@ -1,7 +1,5 @@
 """A route sink that nodes of tests load by name, and bindings for the sinks of a test."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable

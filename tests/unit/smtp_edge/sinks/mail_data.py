@@ -1,7 +1,5 @@
 """Builds the mail data of a message, in memory or in the spool."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing

@@ -1,7 +1,5 @@
 """The code on the page docs/sinks.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

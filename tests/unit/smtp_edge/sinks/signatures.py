@@ -1,7 +1,5 @@
 """S/MIME certificates and DKIM keys, for tests of what a changed body does to signatures."""
 
-from __future__ import annotations
-
 import base64
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`Accept` at `data` is about the recipients that its rule selects, and a skipped signer is reported."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,12 +1,11 @@
 """Handler classes of aiosmtpd as sinks. Where aiosmtpd's server is the reference, the same dialogue runs on both."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import mailbox
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import aiosmtpd
 import pytest
@@ -22,6 +21,9 @@ from smtp_edge.sinks.engine.bindings import check_exits, load_bindings
 from smtp_edge.sinks.engine.chain import Binding, SinkError
 from smtp_edge.sinks.testing import ask, deliver, running
 from tests.support.parts.listening import HOSTNAME, QUEUE, RawClient, chain_of, open_listener
+
+if TYPE_CHECKING:
+    from decimal import Decimal
 
 MAIL = b"Subject: x\r\n\r\n..dot\r\n"
 MESSAGE = MAIL + b"."
@@ -369,3 +371,16 @@ async def test_the_example_handler_of_the_manual(tmp_path, monkeypatch, capsys):
 async def test_the_migrated_handler_of_the_manual(monkeypatch):
     monkeypatch.setitem(globals(), "Custom", class_from_manual("migrating.rst", "CustomHandler"))
     assert (await ask(load("Custom"), MAIL)).reply == "500 5.0.0 Could not process your message"
+
+
+class Priced:
+    def __init__(self, price: Decimal) -> None:
+        self.price = price
+
+    async def handle_DATA(self, server, session, envelope):
+        return f"550 It costs {self.price}"
+
+
+async def test_a_handlers_annotation_may_have_a_name_that_only_a_type_checker_imports(tmp_path):
+    async with relay(tmp_path, "Priced", {"price": 3}) as listener:
+        assert (await send(listener, "ann@example.org"))[-1].endswith("It costs 3")

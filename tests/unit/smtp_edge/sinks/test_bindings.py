@@ -1,7 +1,5 @@
 """Bindings and rules: order, narrowing, failures that never drop mail, and errors that name the way out."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

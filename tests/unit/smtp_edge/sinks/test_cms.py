@@ -1,7 +1,5 @@
 """Opaque S/MIME: its content, whatever the form of its lengths; garbage is a ValueError and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Commands of sinks: what is refused at load, who answers what, and which chain a session keeps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Routing logic of users: what a `route` sink sees of a delivery, and how its weights share mail out."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

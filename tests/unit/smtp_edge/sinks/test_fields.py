@@ -1,7 +1,5 @@
 """Header fields: told apart without losing a byte, made without giving a line away."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

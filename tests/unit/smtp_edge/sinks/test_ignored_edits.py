@@ -1,7 +1,5 @@
 """An edit that an event does not allow is logged once, and one that it allows is not."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a writer of sinks has: the page, the kit, and the two commands."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

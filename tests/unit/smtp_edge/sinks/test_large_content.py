@@ -1,7 +1,5 @@
 """Large mail on its way through the checks of a listener and the `dkim` sink: signatures, memory and passes."""
 
-from __future__ import annotations
-
 import base64
 import email
 import os

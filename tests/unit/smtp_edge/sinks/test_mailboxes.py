@@ -1,7 +1,5 @@
 """Who wrote a message: the addresses in From, however programs and forgers write it."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A message as sinks see it: its header to edit, its bytes as a stream, and what is written in the end."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

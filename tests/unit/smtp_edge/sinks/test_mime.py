@@ -1,7 +1,5 @@
 """Multiparts as they stream by: nothing is lost, and how they are cut changes nothing."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

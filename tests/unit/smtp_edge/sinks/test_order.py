@@ -1,7 +1,5 @@
 """Which sinks run, in which order and for whom: 1,000 random sets of bindings against a naive reading of the rules."""
 
-from __future__ import annotations
-
 import fnmatch
 import random
 from dataclasses import dataclass

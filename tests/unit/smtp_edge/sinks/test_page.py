@@ -1,7 +1,5 @@
 """The examples of docs/sinks.md: they pass strict type checks, and their own tests."""
 
-from __future__ import annotations
-
 import email.policy
 import inspect
 import subprocess

@@ -1,7 +1,5 @@
 """What is signed and what is encrypted is told by header and type; what a header edit breaks is told, too."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.sinks.message.fields import split_header

@@ -1,7 +1,5 @@
 """The quick look is never wrong: what it rules out no rule selects; what it lets through is looked at anyway."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 openssl and Debian's dkimpy judge the signatures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Sinks before the 250, over sockets: verdicts at each event, edits, failures and what each comes to on the wire."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

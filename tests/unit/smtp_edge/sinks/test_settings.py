@@ -1,7 +1,5 @@
 """A sink's `with` is checked against the annotations of its constructor, and no mistake ends in a traceback."""
 
-from __future__ import annotations
-
 import inspect
 import random
 import re

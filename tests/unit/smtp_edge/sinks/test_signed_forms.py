@@ -3,8 +3,6 @@
 Python's parser reads the result, and openssl judges the signatures.
 """
 
-from __future__ import annotations
-
 import email
 import email.policy
 from pathlib import Path

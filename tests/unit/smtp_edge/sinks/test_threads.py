@@ -1,7 +1,5 @@
 """Each binding has its own threads for `offload`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ All reading is done in steps of a few milliseconds on the store's reading connec
 delays neither the event loop, nor the writer, nor the queries that deliveries wait for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -13,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -36,8 +34,6 @@ from smtp_edge.core.queue.tally import QUARTER_S, Counts, Quarter, Tally
 from smtp_edge.envelope import RefusedMail
 
 log = structlog.get_logger()
-T = TypeVar("T")
-PageKind = TypeVar("PageKind", bound=Summary)
 
 SEARCH_S = 2.0
 """After this time a search returns what it has found so far, with the position from which it can be continued."""
@@ -116,7 +112,7 @@ class MailFinder:
         if self._settings().refusals_max:
             self._refusals.add(refused, at)
 
-    async def _read(self, query: Callable[..., T], *arguments: object) -> T:
+    async def _read[T](self, query: Callable[..., T], *arguments: object) -> T:
         async with self._reading:
             result: T = await self._ask(lambda connection: query(connection, *arguments))
         return result
@@ -213,7 +209,9 @@ class MailFinder:
                 if step_s <= start_s < end_s:
                     yield start_s, counts
 
-    async def read_outage_log(self, kind: type[PageKind], since_s: int, until_s: int) -> list[PageKind | Page]:
+    async def read_outage_log[PageKind: Summary](
+        self, kind: type[PageKind], since_s: int, until_s: int
+    ) -> list[PageKind | Page]:
         """Return the pages of the quarters of an hour that begin in a period, the oldest first."""
         fresh = self._name_pages(self.outage_log.pages)
         pages: dict[tallies.Part, PageKind | Page] = {}

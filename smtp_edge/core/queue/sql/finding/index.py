@@ -10,8 +10,6 @@ many entries as when it was indexed. Blocks that differ, for example after a tak
 searched in full. The replies and states of messages that were undelivered at the time are looked up in the deliveries.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Sequence
@@ -220,7 +218,7 @@ def decode_searchable(queue_id: str, origin: str, document: str) -> Searchable:
     except msgspec.DecodeError:
         try:  # only Python's own parser takes the lone surrogates that stand for bytes which are not UTF-8
             mail = _DECODER.decode(json.dumps(json.loads(document), ensure_ascii=False).encode(errors="replace"))
-        except (ValueError, RecursionError, msgspec.DecodeError):
+        except ValueError, RecursionError, msgspec.DecodeError:
             mail = Searchable()
     mail.queue_ids = queue_id, origin[origin.rfind("/") + 1 :]
     return mail

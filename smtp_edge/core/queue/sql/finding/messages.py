@@ -1,7 +1,5 @@
 """SQL that reads the messages which match a search, with their deliveries and history."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The history of mail is kept only by the node that handled it, and is lost with t
 member, so that searches and reports can say whose history is missing (see `admin.client.gaps`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from smtp_edge.core.queue.sql.connection import Connection

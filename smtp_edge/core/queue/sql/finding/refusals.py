@@ -3,8 +3,6 @@
 A refusal has an id of the same form as a queue id, so that refusals and messages sort into one list by time.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 

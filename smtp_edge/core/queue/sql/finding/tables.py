@@ -9,8 +9,6 @@ No delivery depends on these tables. They begin empty, so creating them takes no
 them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

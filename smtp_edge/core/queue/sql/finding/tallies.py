@@ -5,11 +5,8 @@ The pages of `queue.outage_log` are further rows, which releases before 0.5.0 re
 others.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -22,7 +19,6 @@ from smtp_edge.core.queue.tally import Counts
 
 Part = tuple[int, str]
 """Identifies stored counts: the start of their period in seconds since 1970, and a name that the process chose."""
-Document = TypeVar("Document", bound=Counts | Summary)
 OUTAGE_LOG = "logbook/"
 """The beginning of the names of the outage log's pages."""
 
@@ -32,7 +28,9 @@ def read(connection: Connection, since_s: int, until_s: int) -> dict[Part, Count
     return read_documents(connection, Counts, since_s, until_s)
 
 
-def read_documents(connection: Connection, kind: type[Document], since_s: int, until_s: int) -> dict[Part, Document]:
+def read_documents[Document: Counts | Summary](
+    connection: Connection, kind: type[Document], since_s: int, until_s: int
+) -> dict[Part, Document]:
     """Return the counts or the pages of a period, as `read` does. Damaged rows are left out."""
     documents = {}
     source = f"tally WHERE start_s >= ? AND start_s < ? AND {'NOT' if kind is Counts else ''} (part LIKE ?)"

@@ -1,7 +1,5 @@
 """The DNS client passes over servers that cannot answer, follows resolv.conf, and shows when the resolver fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A query takes only its own response, and is repeated by TCP or without EDNS if necessary."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Iterator

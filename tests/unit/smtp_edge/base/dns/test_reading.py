@@ -1,7 +1,5 @@
 """What a response says about its question, and which responses are unusable."""
 
-from __future__ import annotations
-
 import dns.flags
 import dns.message
 import dns.rcode

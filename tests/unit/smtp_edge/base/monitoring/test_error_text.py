@@ -1,7 +1,5 @@
 """Exceptions are described without secrets and without the marks of Python."""
 
-from __future__ import annotations
-
 import ssl
 
 import pytest

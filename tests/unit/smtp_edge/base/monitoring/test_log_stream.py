@@ -1,7 +1,5 @@
 """A log whose reader stalls or has gone blocks nobody, and the lines that it drops are counted."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import BinaryIO

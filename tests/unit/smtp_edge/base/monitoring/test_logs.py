@@ -1,7 +1,5 @@
 """Logging must not be able to hurt mail."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

@@ -1,7 +1,5 @@
 """Headroom and overload from what was measured: a table, and the times."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.base.monitoring.overload import OverloadGauge, OverloadLimits, Readings, select_tightest

@@ -1,7 +1,5 @@
 """The shell around it: what it measures, refuses and tells."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The reader says what a negative reply is about, from the table of phrases and the status code."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

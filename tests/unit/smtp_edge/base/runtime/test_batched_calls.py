@@ -1,7 +1,5 @@
 """Calls that are made together share a trip to a thread, and each caller still gets its own outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

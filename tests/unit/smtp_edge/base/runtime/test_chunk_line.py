@@ -1,7 +1,5 @@
 """Large messages take turns on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

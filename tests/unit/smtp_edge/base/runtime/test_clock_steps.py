@@ -1,7 +1,5 @@
 """A clock that is set is told from one that runs."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """The guard around calls to an outside server."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """PostgreSQL's clients get the system's authorities for `verify-full` alone, and never in place of the user's."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

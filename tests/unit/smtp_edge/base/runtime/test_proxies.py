@@ -1,7 +1,5 @@
 """All HTTP clients follow one rule for proxies, and no failure shows a secret. Each secret here contains `MARK`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from base64 import b64encode

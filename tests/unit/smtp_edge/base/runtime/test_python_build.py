@@ -1,7 +1,5 @@
 """Which builds of Python are called slow."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.base.runtime.python_build import is_slow_build

@@ -1,7 +1,5 @@
 """ChildReports of a process to the program that runs it, over real sockets."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

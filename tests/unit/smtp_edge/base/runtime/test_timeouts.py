@@ -1,7 +1,5 @@
 """Coarse time limits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

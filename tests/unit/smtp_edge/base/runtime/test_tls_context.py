@@ -1,7 +1,5 @@
 """A private authority is trusted alike under every Python, and a file that cannot be used is named with the cause."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

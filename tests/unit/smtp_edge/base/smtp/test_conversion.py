@@ -1,7 +1,5 @@
 """Mail for servers without 8BITMIME, SMTPUTF8 or patience for long lines: its text stays what it was."""
 
-from __future__ import annotations
-
 import email
 import email.header
 import re

@@ -1,7 +1,5 @@
 """Fields and parts mean the same after conversion, as read by an independent parser, Python's `email` package."""
 
-from __future__ import annotations
-
 import base64
 import email
 import email.header

@@ -1,7 +1,5 @@
 """A conversion changes no subject, name or inline image, as read by Python's `email` package."""
 
-from __future__ import annotations
-
 import base64
 import email
 import email.header

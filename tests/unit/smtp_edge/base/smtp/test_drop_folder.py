@@ -1,7 +1,5 @@
 """The drop folder: only complete files of `sendmail` are taken, and never through a link."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

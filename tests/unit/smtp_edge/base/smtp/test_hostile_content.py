@@ -3,8 +3,6 @@
 No test here reads a clock. The inputs are so large that quadratic code would not finish within the test's time limit.
 """
 
-from __future__ import annotations
-
 import email
 import email.header
 from email import policy

@@ -1,7 +1,5 @@
 """The addresses in MAIL and RCPT as trusted old devices write them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The Received field."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from email import message_from_bytes
 

@@ -1,7 +1,5 @@
 """Files are read and written whole although the system does only a part of each read and write."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator

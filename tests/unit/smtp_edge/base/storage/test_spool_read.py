@@ -1,7 +1,5 @@
 """Spooled mail data on its way out: from memory, from the disk, or not at all."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Postfix's tables are read by their names, and a look-up that cannot finish fails."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

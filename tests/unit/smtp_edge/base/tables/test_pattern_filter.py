@@ -1,7 +1,5 @@
 """The filter saves the search of most rules, and never hides a rule that matches."""
 
-from __future__ import annotations
-
 import math
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Look-ups in generated tables give the same values as Postfix's `postmap -q`."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

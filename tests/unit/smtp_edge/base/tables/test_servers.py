@@ -1,7 +1,5 @@
 """Tables at servers and in databases give their values, quote their keys, and fail if there is no clear answer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

@@ -1,7 +1,5 @@
 """A file is parsed once for all its users, and its previous content answers only to accept."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

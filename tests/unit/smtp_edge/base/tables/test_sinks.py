@@ -1,7 +1,5 @@
 """The sinks `rewrite`, `aliases`, `recipients` and `transport` use Postfix's tables as Postfix does."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.base.tables.addresses import AddressMap

@@ -1,7 +1,5 @@
 """`smtpmesh reply` reads replies without a node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

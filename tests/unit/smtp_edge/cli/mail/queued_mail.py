@@ -1,7 +1,5 @@
 """Puts mail into the queue of a served view, and reads its state."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

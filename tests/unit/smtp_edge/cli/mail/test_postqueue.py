@@ -1,7 +1,5 @@
 """`postqueue` and `mailq` print what scripts for Postfix expect."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

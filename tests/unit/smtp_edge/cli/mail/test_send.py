@@ -1,7 +1,5 @@
 """`send` against servers that answer as they are told: every reply is shown, and the exit code says how it went."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """`send --list` gives each listed recipient one copy, however the list was edited and however often it is sent."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Submission as cron, PHP and scripts know it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

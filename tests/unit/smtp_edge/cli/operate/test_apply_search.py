@@ -1,7 +1,5 @@
 """`smtpmesh apply` finds each member of the cluster, misses one that is down, and skips one that is gone."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`node`, `host`, `pin`, `unpin` against a real admin server: what they say, how they end, and who may."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs the commands that create a node, and reads the configuration that they write."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

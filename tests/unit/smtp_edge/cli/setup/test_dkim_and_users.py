@@ -1,7 +1,5 @@
 """`dkim` and `user` edit the operator's files, and leave everything else in them as it was."""
 
-from __future__ import annotations
-
 import base64
 import os
 import tomllib

@@ -1,7 +1,5 @@
 """`smtpmesh docs --search` lists the sections that have all words."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

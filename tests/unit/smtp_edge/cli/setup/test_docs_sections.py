@@ -1,7 +1,5 @@
 """`smtpmesh docs PAGE#SECTION` shows only that section."""
 
-from __future__ import annotations
-
 import pytest
 from click.testing import CliRunner
 

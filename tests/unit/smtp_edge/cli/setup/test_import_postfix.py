@@ -1,7 +1,5 @@
 """`smtpmesh import postfix` with copies: what it prints and writes, and its exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

@@ -1,7 +1,5 @@
 """`smtpmesh renew` and `revoke`: files that a node takes, and nothing changed when something is wrong."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

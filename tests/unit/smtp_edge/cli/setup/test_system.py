@@ -1,7 +1,5 @@
 """`init --system`, `join` and `check-config` on a machine that is not as the operator thinks."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

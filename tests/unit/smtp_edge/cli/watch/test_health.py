@@ -1,7 +1,5 @@
 """`health` as a monitoring plugin, and `status --wait`, against a real admin server."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the gossip service says of its members, on real sockets: states are dated when they change."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """`smtpmesh monitor` and the stream behind it, against a real admin server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

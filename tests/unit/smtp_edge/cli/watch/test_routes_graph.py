@@ -1,7 +1,5 @@
 """`smtpmesh routes --graph` against a real admin server, and the example that the manual gives for it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`smtpmesh what-if` against a real admin server."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

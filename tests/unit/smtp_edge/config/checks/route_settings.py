@@ -1,7 +1,5 @@
 """Builds settings from a few routes, with two smart hosts for them to use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from smtp_edge.config.settings import Settings

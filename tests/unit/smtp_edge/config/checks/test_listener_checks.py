@@ -1,7 +1,5 @@
 """What check-config says of listeners, AUTH and access rules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

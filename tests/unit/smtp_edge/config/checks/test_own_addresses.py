@@ -1,7 +1,5 @@
 """A smart host that is the node itself is an error, and so is an author of bounces that is not one mailbox."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

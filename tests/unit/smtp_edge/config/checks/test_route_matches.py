@@ -1,7 +1,5 @@
 """What `check-config` says about routes that never match, and about accounts that others can choose."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

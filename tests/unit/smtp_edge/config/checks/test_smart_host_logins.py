@@ -1,7 +1,5 @@
 """The checks of a smart host's keys for logins, client certificates and MX lookups."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """How `share` and `overflow_after_s` are checked, compared between nodes, and passed on to workers and new nodes."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Endpoints: what their parser accepts, and which of them other machines can reach."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.values.endpoints import Endpoint, find_advertised, find_fault, needs_certificates

@@ -1,7 +1,5 @@
 """The advice about a missing optional library fits the way in which smtpmesh was installed."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.values import extras

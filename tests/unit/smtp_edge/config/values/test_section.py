@@ -1,7 +1,5 @@
 """The parser of sections: what it takes, what it says, and what it keeps of a table with mistakes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args

@@ -1,7 +1,5 @@
 """A sink that keeps failing before the 250 is a finding, and its `on_failure` setting decides how bad that is."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A node that cannot store mail sends clients away only if another machine may serve them better."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.linkstate import NodeId, NodeInfo, NodeRecord, Snapshot

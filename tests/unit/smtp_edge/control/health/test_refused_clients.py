@@ -1,7 +1,5 @@
 """The outage of a server is critical once clients are refused for it, whichever part of the node refuses them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterator

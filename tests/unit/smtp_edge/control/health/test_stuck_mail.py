@@ -1,7 +1,5 @@
 """Which deferred mail `health` reports as stuck."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Counting the crashes of a message over several starts, around a real store and dispatcher."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """What a relay had received before it died is not sent again by the relay that never heard so."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import cast

@@ -1,7 +1,5 @@
 """What the neighbours' memos decide about each delivery of a restored queue, at the start or later."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A start with a restored queue: real queues, and a neighbour that gives back what was written last."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

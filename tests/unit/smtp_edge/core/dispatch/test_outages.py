@@ -1,7 +1,5 @@
 """Mail whose sink reports an outage after the 250 waits for its lifetime, and is never held."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Mail that comes back to the cluster is counted, shown and finally deferred."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

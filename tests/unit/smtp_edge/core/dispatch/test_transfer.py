@@ -1,7 +1,5 @@
 """What a delivery remembers travels with it to another relay."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace

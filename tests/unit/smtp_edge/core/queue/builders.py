@@ -1,7 +1,5 @@
 """Entries for tests of the queue."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from dataclasses import replace

@@ -5,8 +5,6 @@
 `stored ID` is written after `put` returned, `settled ID` after `settle` did: what was said must be true for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

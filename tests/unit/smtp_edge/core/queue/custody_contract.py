@@ -1,7 +1,5 @@
 """The custody rule on a real store: the test class of a backend inherits `CustodyContract` and gives `make_store`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

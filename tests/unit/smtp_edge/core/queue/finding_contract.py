@@ -1,7 +1,5 @@
 """What searches and reports do on every database. A backend's test class inherits `FindingContract`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from dataclasses import replace

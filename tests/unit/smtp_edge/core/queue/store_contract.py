@@ -1,7 +1,5 @@
 """What every DatabaseStore backend must do: a backend's test class inherits `StoreContract` and gives `make_store`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace

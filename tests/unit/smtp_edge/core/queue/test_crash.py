@@ -1,7 +1,5 @@
 """kill -9 at random instants: what was acknowledged is there, whole, and nothing else is claimed to be."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

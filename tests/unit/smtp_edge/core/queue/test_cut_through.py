@@ -1,7 +1,5 @@
 """Mail that passes without touching the disk, and every way in which it does not."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """A real full disk: refused, nothing lost, and back to work when there is space again. Needs the right to mount."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """The steps in steps.md are those of the code: each is tried in every state."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """What typed patterns find, that the index never hides a match, and what is counted for reports."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Spool files, queue ids and retry times."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """The record of waiting beside the text of earlier releases, which may change a row at any time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

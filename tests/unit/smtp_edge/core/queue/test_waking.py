@@ -1,7 +1,5 @@
 """Which deferred mail the return of a hop wakes, and that early retries do not lengthen the later pauses."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Damage in the middle of the log is told apart from what a power cut tore; mail is never dropped without a word."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from pathlib import Path

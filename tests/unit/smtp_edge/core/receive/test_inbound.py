@@ -1,7 +1,5 @@
 """All of SMTP in: what it changes to is whole, and what sessions still need stays until they have ended."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Example messages for the SMTP client, and the target that sends them to a test server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from router.decision import Hop

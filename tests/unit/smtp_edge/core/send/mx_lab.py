@@ -1,7 +1,5 @@
 """An SMTP client that delivers to MX hosts on loopback, with DNS records, certificates and policies from tables."""
 
-from __future__ import annotations
-
 import random
 import ssl
 from collections.abc import AsyncIterator, Sequence

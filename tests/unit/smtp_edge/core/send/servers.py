@@ -1,7 +1,5 @@
 """A scriptable SMTP and LMTP server that remembers, and lies where it is told to."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from base64 import b64decode
@@ -96,7 +94,7 @@ class SmtpServer:
         self.seen.clients.append(str((writer.get_extra_info("peername") or ("",))[0]))
         try:
             await _Dialogue(self, reader, writer).run()
-        except (_Dropped, ConnectionError, asyncio.IncompleteReadError, ssl.SSLError):
+        except _Dropped, ConnectionError, asyncio.IncompleteReadError, ssl.SSLError:
             pass
         finally:
             writer.close()

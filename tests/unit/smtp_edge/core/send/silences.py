@@ -1,7 +1,5 @@
 """Short patience for tests, and a callback that remembers the silences that it is told of."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

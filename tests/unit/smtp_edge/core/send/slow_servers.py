@@ -1,7 +1,5 @@
 """An SMTP server on loopback that delays its greeting, its replies or its reading."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -31,7 +29,7 @@ class Slow:
                     self.bodies += 1
                     await asyncio.sleep(self.final_s)
                     writer.write(b"250 taken\r\n")
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             writer.close()

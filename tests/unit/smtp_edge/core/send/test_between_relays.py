@@ -1,7 +1,5 @@
 """What the sender asked for survives from relay to relay: the real client speaks to the real peers' listener."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attempts against a server that lies at every step: whose fault, who was answered what, what is safe to reuse."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

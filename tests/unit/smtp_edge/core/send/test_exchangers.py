@@ -3,8 +3,6 @@
 The pages of rules are `ways.py`, `tls_policy.py` and `dane.py`; here they are seen on the wire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Sequence

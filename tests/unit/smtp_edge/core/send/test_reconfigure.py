@@ -1,7 +1,5 @@
 """Other settings while mail goes out: they count from the next connection on, and no old one carries further mail."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

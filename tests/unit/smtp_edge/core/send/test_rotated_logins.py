@@ -1,7 +1,5 @@
 """A new password is used only together with the user, and at the host, to which it belongs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A silent smart host is reported to the job, whose message leaves only while the host cannot have it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Postfix's smtp-sink as next hop: somebody else's idea of a server that refuses, hangs up, or knows little."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A host that ends a session's allowance with a 4yz reply gets the message in a new session."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import Hop, HopKind

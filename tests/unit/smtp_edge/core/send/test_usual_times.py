@@ -1,7 +1,5 @@
 """The patience with a hop follows the times that the hop usually takes."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import Hop, HopKind

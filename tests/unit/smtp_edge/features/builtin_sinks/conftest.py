@@ -1,7 +1,5 @@
 """Databases: each test that asks for one runs with SQLite and with a real PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Deliveries for tests of sinks on `deliver`."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing

@@ -1,7 +1,5 @@
 """Writes DKIM keys as files and DNS records, and verifies signatures with dkimpy."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The sections of the manual that describe the built-in sinks."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Databases for tests of the applier and of `replicate`: a file of SQLite, or one of a private PostgreSQL."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sqlite3

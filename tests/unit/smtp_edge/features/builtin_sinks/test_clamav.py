@@ -1,7 +1,5 @@
 """What clamd's answers come to, and a clamd that is down, silent or mad."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The disclaimer: where it stands, in which charset; what becomes of signed mail. Python's email reads along."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 from email.message import EmailMessage

@@ -1,7 +1,5 @@
 """Signatures that somebody else's code verifies: Debian's dkimpy, with our key in place of the DNS."""
 
-from __future__ import annotations
-
 import asyncio
 import email
 import re

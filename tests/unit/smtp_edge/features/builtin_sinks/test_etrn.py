@@ -1,7 +1,5 @@
 """ETRN: who may ask for which domains, what is flushed, and what is told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import cast

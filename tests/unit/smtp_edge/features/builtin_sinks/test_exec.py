@@ -1,7 +1,5 @@
 """Programs as sinks: verdicts by exit code, and programs that are slow, greedy, deaf or leave children behind."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The `header_checks` sink."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """MTA hooks, asked over real HTTP: what a hook is told, what its answers come to, and its faults."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

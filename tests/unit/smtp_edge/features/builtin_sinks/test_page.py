@@ -1,7 +1,5 @@
 """The manual has every built-in sink, each with its settings and their defaults, and bindings that parse."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The `ratelimit` sink gives each user, sender and client its own allowance."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

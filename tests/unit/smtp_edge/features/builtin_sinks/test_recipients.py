@@ -1,7 +1,5 @@
 """Unknown recipients are refused at RCPT, by a file or by the mail store."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The `restrictions` sink, with a DNS server and a policy service of the test's own on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

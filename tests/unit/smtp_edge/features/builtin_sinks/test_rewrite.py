@@ -1,7 +1,5 @@
 """Sender addresses that a provider does not accept are replaced, in the envelope and in the header."""
 
-from __future__ import annotations
-
 import email
 from email.utils import parseaddr
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `srs` sink. tests/e2e/test_checks.py compares its addresses with those of postsrsd."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`smtpmesh sinks try` with each built-in sink."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """XCLIENT and XFORWARD attributes (Postfix's XCLIENT_README and XFORWARD_README)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

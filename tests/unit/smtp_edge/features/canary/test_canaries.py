@@ -1,7 +1,5 @@
 """Whole relays in virtual time set aside a smart host that swallows mail, and no other."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A canary is recognised whatever a provider does to it, and only the cluster can make one."""
 
-from __future__ import annotations
-
 import base64
 import email
 import email.policy

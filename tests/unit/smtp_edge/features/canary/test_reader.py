@@ -1,7 +1,5 @@
 """The reader of the canaries' mailbox pauses after errors."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Relays agree about canaries in whatever order they hear each other."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

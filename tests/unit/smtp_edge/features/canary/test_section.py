@@ -1,7 +1,5 @@
 """Mistakes in `[canary]` are named when the configuration is loaded."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.load import ConfigurationError, load_configuration

@@ -1,7 +1,5 @@
 """One relay sends and judges the canaries of several hosts, whose delays a test chooses."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

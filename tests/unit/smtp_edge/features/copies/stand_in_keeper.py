@@ -1,7 +1,5 @@
 """A keeper of second copies that gets the changes of a store without a network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossip.linkstate import NodeId

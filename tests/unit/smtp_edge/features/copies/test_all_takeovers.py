@@ -5,8 +5,6 @@ any relays lose their disks, and any are absent when the owner returns. The real
 no time but the owner's deadlines, and a witness knows only that it has agreed, which is the least that it can know.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Set

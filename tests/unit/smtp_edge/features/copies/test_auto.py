@@ -1,7 +1,5 @@
 """With `copies = "auto"`, a lost disk loses nothing, and no small layout makes mail wait for a majority."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

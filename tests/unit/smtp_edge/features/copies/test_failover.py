@@ -3,8 +3,6 @@
 The only smart host defers all mail until a test calls `deliver`, so the mail of relay `a` waits and has copies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

@@ -1,7 +1,5 @@
 """What a keeper has equals what waits at the owner, whatever happens there; and it can be taken over."""
 
-from __future__ import annotations
-
 import sqlite3
 import uuid
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """With `copies = "auto"`, mail has copies wherever one failure leaves a majority, and no fault ends them."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """When the owner of a queue may send its mail, and when its clients get their reply, one condition at a time."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

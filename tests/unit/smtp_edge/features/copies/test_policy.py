@@ -1,7 +1,5 @@
 """Copies and takeovers obey the policy that a message carries. The relays are simulated, and read a node.toml each."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Who may take over, and until when an owner may be sure that nobody does."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Batches for the keeper are bounded, and whatever order they give to messages, the keeper's copies are right."""
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import closing

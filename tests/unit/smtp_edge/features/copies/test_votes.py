@@ -1,7 +1,5 @@
 """Machines vote on a takeover, and an owner and its keeper never both send."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """Opens an HTTP listener on loopback, in front of an acceptor that remembers, and posts requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

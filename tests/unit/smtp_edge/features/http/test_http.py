@@ -1,7 +1,5 @@
 """A listener with `protocol = "http"`, on loopback, in front of an acceptor that remembers."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import dataclasses

@@ -1,7 +1,5 @@
 """The memory and the threads that large requests take, and give back."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Which requests are parsed at once."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Claims deliveries from the stores of several nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The queue in PostgreSQL when the database fails over, goes back in time, changes its settings or limits its user."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

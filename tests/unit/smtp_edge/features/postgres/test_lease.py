@@ -3,8 +3,6 @@
 The lease's SQL runs on SQLite, with one attached database for each schema. `test_takeover.py` has the real server.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from types import SimpleNamespace
 

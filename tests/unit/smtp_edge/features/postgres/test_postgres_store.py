@@ -1,7 +1,5 @@
 """The queue in PostgreSQL: the contract, and what happens when the server, the network or this machine fails."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

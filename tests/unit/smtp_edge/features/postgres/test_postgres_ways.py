@@ -1,7 +1,5 @@
 """Ways to the database of a queue: through PgBouncer, with TLS, and for mail from another store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

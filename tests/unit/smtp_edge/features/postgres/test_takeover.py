@@ -1,7 +1,5 @@
 """Relays with queues in one PostgreSQL database: the mail of a dead one, and one that comes back."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import uuid

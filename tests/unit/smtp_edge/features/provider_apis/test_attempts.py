@@ -1,7 +1,5 @@
 """Attempts and probes at the four APIs, from the configuration to a server on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -1,7 +1,5 @@
 """The header rule: an API that takes its recipients from the header reaches exactly those of the envelope."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import email.utils

@@ -1,7 +1,5 @@
 """Large messages take turns at an API, and those that go unanswered hold up no others."""
 
-from __future__ import annotations
-
 import asyncio
 
 from router.decision import OutcomeKind

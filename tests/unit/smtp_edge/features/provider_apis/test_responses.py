@@ -5,8 +5,6 @@ thread on GitHub. Where a source gives no status, the row has the usual one for 
 the SES API are written in the form of version 2. The expected readings are model-labelled.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from pathlib import Path

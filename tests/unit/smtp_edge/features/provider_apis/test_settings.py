@@ -1,7 +1,5 @@
 """The configuration of exits by HTTP API, and the files with keys for SES."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The stops of a single relay with a real store, when mail is taken over and when the store fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What happens to a message because of its sender: names, limits and stops at one relay."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which queued mail a stop holds, in a real store."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Relays keep a sender within its limit together, and the counts are bounded and outlive the process."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

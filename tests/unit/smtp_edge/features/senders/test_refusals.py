@@ -1,7 +1,5 @@
 """Only mail that a relay keeps or passes on uses up a limit, by whichever door it comes and however it is refused."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path

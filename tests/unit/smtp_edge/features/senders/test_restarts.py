@@ -1,7 +1,5 @@
 """A sender stays within its limit when relays lose power or restart."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An edit changes one value of a TOML text, however that is spelt, and keeps all the rest."""
 
-from __future__ import annotations
-
 import pytest
 import tomlkit
 

@@ -1,7 +1,5 @@
 """`init --system --move` gives a service that can use all of its paths, or changes nothing."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import pwd

@@ -1,7 +1,5 @@
 """A node and the authority talk over loopback: who gets a certificate, and what the others are told."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """A new node is never more open than the node that it copies, and its operator is told what was not copied."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tokens and what they let in: pure."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The authority's answers to requests that our own client would not send, one fault at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """What a new node takes over survives being written as TOML."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

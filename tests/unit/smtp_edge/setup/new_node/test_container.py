@@ -1,7 +1,5 @@
 """A node is set up from environment variables alone, or by `init` with a smart host's login."""
 
-from __future__ import annotations
-
 import json
 import os
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Commands that root gives leave no file that the node's own user cannot use."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node as a service: where its files are, who may read them, and smart hosts from the command line."""
 
-from __future__ import annotations
-
 import os
 import stat
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """main.cf, master.cf and `$name` are read as Postfix reads them, and garbage raises only `PostfixError`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """What the import makes of configurations. tests/e2e/test_postfix_import.py compares results with a real Postfix."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tomllib

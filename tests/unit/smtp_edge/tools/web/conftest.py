@@ -1,7 +1,5 @@
 """The console's server before a served view of a node, and a client that has its token."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests to the console's server, as its page makes them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import ClientSession

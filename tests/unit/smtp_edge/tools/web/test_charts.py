@@ -1,7 +1,5 @@
 """The figures of the charts, from a node's counts to the console's answer."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 

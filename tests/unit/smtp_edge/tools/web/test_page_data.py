@@ -1,7 +1,5 @@
 """From the answers of relays to the state that the console shows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The page's server in front of a relay's admin service: who gets in, what it shows, what it orders."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The console as a service behind a proxy: only its own users get in, and only operators change things."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Builds delivery status notifications for one example message, and parses them."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 from dataclasses import replace

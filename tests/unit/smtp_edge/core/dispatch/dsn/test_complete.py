@@ -1,7 +1,5 @@
 """Both ways in which a bounce is stored complete it first, so that RET=FULL returns the body."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reports: fields as RFC 3464 wants them, wishes of RFC 3461, addresses of RFC 6533; parsed back by the stdlib."""
 
-from __future__ import annotations
-
 import os
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A dispatcher with an alias for root, before a smart host that refuses one address."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Sinks on `expand`: who gets a message instead, under which reverse-path, and that all of it happens or nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

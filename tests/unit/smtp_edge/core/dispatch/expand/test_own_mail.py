@@ -1,7 +1,5 @@
 """Bounces and the mail of sinks take the steps of other mail: rewriting, aliases, and the outgoing table last."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path

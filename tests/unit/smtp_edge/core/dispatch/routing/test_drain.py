@@ -1,7 +1,5 @@
 """A relay that drains gives away what is not due: what travels along, what stays as it was, what is left alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

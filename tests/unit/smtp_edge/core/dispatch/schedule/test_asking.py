@@ -1,7 +1,5 @@
 """How often the way of a message is asked for."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recipients for which a route sink has the same answer travel together."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

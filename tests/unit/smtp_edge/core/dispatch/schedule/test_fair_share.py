@@ -1,7 +1,5 @@
 """One class that stands still does not stop the others, and what waits in memory says why."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

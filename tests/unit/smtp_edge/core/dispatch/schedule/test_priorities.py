@@ -1,7 +1,5 @@
 """Routes give mail a priority, may select by listener or header, and both hold wherever the message goes."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Messages that a host has deferred never delay other mail to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Route sinks for some recipients, and what keeps mail off the routes of others: strangers and moves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A slow host holds neither the connections nor the places in memory of others, and gets no second copy of its mail."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

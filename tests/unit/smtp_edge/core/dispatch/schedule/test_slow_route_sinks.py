@@ -1,7 +1,5 @@
 """A `route` sink that is slow or hangs delays only the mail that it is asked about, and its answer counts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

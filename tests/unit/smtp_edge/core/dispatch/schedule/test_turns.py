@@ -1,7 +1,5 @@
 """Routes and senders take turns at a next hop, urgent mail goes first, and nothing starves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

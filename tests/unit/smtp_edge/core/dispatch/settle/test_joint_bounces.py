@@ -1,7 +1,5 @@
 """The parts into which route sinks divide a message share one bounce, and no failure goes untold."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import replace

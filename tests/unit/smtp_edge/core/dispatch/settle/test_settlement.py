@@ -1,7 +1,5 @@
 """What becomes of a delivery after an attempt: the table at the head of `smtp_edge.core.dispatch.settle.settlement`."""
 
-from __future__ import annotations
-
 import random
 import re
 from dataclasses import replace

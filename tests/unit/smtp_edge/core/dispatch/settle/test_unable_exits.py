@@ -1,7 +1,5 @@
 """Mail that needs something which only some exits offer: it bounces only when every exit has turned out to lack it."""
 
-from __future__ import annotations
-
 import pytest
 
 from router.decision import OutcomeKind

@@ -1,7 +1,5 @@
 """A process wakes the mail that another one has deferred. No retry is due in these runs, so each attempt is early."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A long queue that has begun to leave after an outage goes on leaving when its node is killed or drained."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.core.dispatch.wake import progress, waker

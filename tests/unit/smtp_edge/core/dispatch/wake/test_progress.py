@@ -1,7 +1,5 @@
 """How much mail a wake-up may wake, and when."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

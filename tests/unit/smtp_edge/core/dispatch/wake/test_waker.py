@@ -1,7 +1,5 @@
 """Wake-ups of long queues in a dispatcher with a real store. No grant follows the first, and no retry is due."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Transfers that were begun: what the next process knows of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

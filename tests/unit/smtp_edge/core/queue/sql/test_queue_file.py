@@ -1,7 +1,5 @@
 """Mail moves from one queue to another through a file, with all that is known of it."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Memos of a queue: what they say of restored mail, and when they say nothing."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """What is said to be new is new: nothing that came before, nor what an earlier process may have."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

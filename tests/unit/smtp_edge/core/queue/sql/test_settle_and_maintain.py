@@ -1,7 +1,5 @@
 """The statements that end, change and prune deliveries, run one by one instead of as the sets that stores prefer."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

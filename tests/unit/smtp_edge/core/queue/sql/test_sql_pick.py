@@ -1,7 +1,5 @@
 """Which mail on disk is next: classes and senders take turns within their shares, however many there are."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Documents and conditions of the queue's rows."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """What is decided about a message that moves between queues, from its rows alone."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Queue files for tests of migration and repair: one of the first release, a full one, and ways to damage them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from smtp_edge.core.queue.entry import DeliveryState

@@ -1,7 +1,5 @@
 """Builds SQLite stores, puts mail into them, and reads it back."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from dataclasses import replace

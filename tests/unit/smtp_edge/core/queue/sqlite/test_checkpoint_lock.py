@@ -1,7 +1,5 @@
 """Readers together, or one alone."""
 
-from __future__ import annotations
-
 import threading
 
 from smtp_edge.core.queue.sqlite.checkpoint import CheckpointLock

@@ -1,7 +1,5 @@
 """Around damaged pages every row is found that can be found at all."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from pathlib import Path

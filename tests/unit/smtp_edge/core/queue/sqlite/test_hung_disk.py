@@ -1,7 +1,5 @@
 """A disk that hangs becomes a fault of the queue, and one that is slow does not."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The summary that neighbours keep of a queue names a large post, and does not read its members."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

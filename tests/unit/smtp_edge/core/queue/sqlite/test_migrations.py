@@ -1,7 +1,5 @@
 """Queues of earlier releases are brought up to date whole or not at all; those of later ones are refused."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Damaged databases: what can be read is saved, what cannot is named, and nothing is thrown away."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The queue's file gives its unused pages back."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

@@ -1,7 +1,5 @@
 """Generates mail data from the bytes that matter to a parser, and cuts it into segments."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 PIECES = st.lists(st.sampled_from([b"\r", b"\n", b".", b"\r\n", b"a", b"\x00", b"\r\n.", b"\n."]), max_size=30)

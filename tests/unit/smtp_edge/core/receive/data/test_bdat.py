@@ -1,7 +1,5 @@
 """BDAT's octets to what the store keeps: reversible for binary data, the same as DATA for text."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Cutting mail data out of a stream, and line ends, however the segments fall."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The header as it streams by: its end, its size, its fields, its hops."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Mail data on its way in: what is refused and why, what goes to a file, what is kept in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

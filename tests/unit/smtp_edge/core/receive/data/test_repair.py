@@ -1,7 +1,5 @@
 """The repair of submitted mail, which is the same by DATA, by BDAT and HTTP, and by `sendmail`."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

@@ -1,7 +1,5 @@
 """All client listeners together: they change while sessions go on, whole or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

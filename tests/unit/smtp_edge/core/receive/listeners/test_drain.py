@@ -1,7 +1,5 @@
 """The listener of a draining relay refuses new sessions and does not interrupt transactions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -30,7 +30,7 @@ async def test_tls_1_0_is_spoken_with_listed_networks_only(tmp_path: Path, tls: 
             if tls == "starttls":
                 await client.secure(old)
             version = client.writer.get_extra_info("ssl_object").version()
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             version = ""
         assert version == ("TLSv1" if works else "")
 
@@ -43,6 +43,6 @@ async def test_a_listener_can_refuse_tls_1_2(tmp_path: Path, version_min: str, w
     async with open_listener(tmp_path, None, **settings) as listener:
         try:
             version = (await listener.dial(trust)).writer.get_extra_info("ssl_object").version()
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             version = ""
         assert version == ("TLSv1.2" if works else "")

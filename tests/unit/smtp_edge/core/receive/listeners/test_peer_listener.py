@@ -1,7 +1,5 @@
 """The peers' listener: members of the cluster only, with what a transfer carries."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from datetime import UTC, datetime
@@ -60,7 +58,7 @@ async def test_strangers_are_refused_with_one_line(tmp_path: Path, authority: Au
             try:
                 client = await door.dial(context)
                 assert await client.reply() == ""
-            except (OSError, ssl.SSLError):
+            except OSError, ssl.SSLError:
                 pass
             async with asyncio.timeout(LIMIT_S):
                 while not lines:  # noqa: ASYNC110

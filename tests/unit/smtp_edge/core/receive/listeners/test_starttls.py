@@ -4,8 +4,6 @@ What a client may say around STARTTLS is in tests/dialogs/starttls; here are han
 and certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

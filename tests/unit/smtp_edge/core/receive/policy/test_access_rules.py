@@ -1,7 +1,5 @@
 """Access rules: order, stages, and what they never do."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.config.sections.listeners import AccessSettings

@@ -1,7 +1,5 @@
 """Counts and rates of clients, and who counts as one."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.auth.guard import NAMES_MAX, Rates

@@ -3,8 +3,6 @@
 The listener relays for 192.0.2.0/24, for users, and to here.test and below sub.test. A caller here is none of them.
 """
 
-from __future__ import annotations
-
 import base64
 import ssl
 from datetime import UTC, datetime
@@ -286,7 +284,7 @@ async def test_the_peers_listener_takes_nothing_from_another_clusters_member(tmp
         try:
             client = await door.dial(context)
             assert await client.reply() == ""
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             pass
         assert door.acceptor.messages == []
 

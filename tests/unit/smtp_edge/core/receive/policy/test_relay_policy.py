@@ -1,7 +1,5 @@
 """The classic tricks of relay hunters, against the policy and against a listener."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

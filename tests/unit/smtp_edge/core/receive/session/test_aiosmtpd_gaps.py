@@ -4,8 +4,6 @@ The table "Libraries" in docs/architecture.md rests on these tests. If a new rel
 part of our own code may no longer be needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 import io

@@ -1,7 +1,5 @@
 """MAIL and RCPT arguments: the grammar, and that nothing else gets through."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

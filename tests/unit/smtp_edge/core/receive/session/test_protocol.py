@@ -1,7 +1,5 @@
 """The state of a session."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 from smtp_edge.core.receive.session.protocol import _amend

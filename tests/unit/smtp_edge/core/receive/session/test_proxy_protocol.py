@@ -1,7 +1,5 @@
 """PROXY headers: what is believed, what is nonsense, and that not a byte more than the header is read."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import struct

@@ -1,7 +1,5 @@
 """Every refusal of a session is logged with its client, sender and recipient, and is passed on for searches."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """Dialogues with a listener: what is accepted, what is refused, and with which codes."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -3,8 +3,6 @@
 The long form is `python3 deploy/run.py bench session_fuzz`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

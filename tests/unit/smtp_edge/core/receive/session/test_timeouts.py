@@ -1,7 +1,5 @@
 """How long a client may let us wait."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Logins and greetings through `Handshake`, and the habits of aiosmtplib that are the reasons for that subclass."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -78,11 +76,12 @@ async def test_cram_md5_gives_the_answer_of_rfc_2195() -> None:
 
 
 async def test_a_challenge_that_is_not_base64_is_not_taken_for_a_wrong_password() -> None:
-    async with session(offer("AUTH CRAM-MD5"), "334 x") as (client, _):
+    async with session(offer("AUTH CRAM-MD5"), "334 x", "501 5.7.0 cancelled") as (client, heard):
         await client.say_hello("relay.test", lmtp=False)
         with pytest.raises(HandshakeRefused) as raised:
             await client.log_in("sue", "secret")
         assert raised.value.own
+        assert heard[-1] == "*"
 
 
 async def test_mechanisms_of_an_earlier_ehlo_are_forgotten_after_helo() -> None:

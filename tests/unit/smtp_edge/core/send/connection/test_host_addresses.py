@@ -1,7 +1,5 @@
 """Finding a way to a host: raced addresses, the other servers of a smart host, silent connections and HELO."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator

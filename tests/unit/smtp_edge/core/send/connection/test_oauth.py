@@ -1,7 +1,5 @@
 """OAuth 2.0 towards smart hosts: a token endpoint and an SMTP server of our own."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import sys

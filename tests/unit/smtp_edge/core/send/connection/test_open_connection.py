@@ -1,7 +1,5 @@
 """A transaction on a pooled connection needs no task, and ends as one on a new connection does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a remote's reply means: its code decides. And what is said to a remote that offers little, or at the end."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

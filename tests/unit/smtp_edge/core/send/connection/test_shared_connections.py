@@ -1,7 +1,5 @@
 """Domains that have the same MX hosts share connections, but only those that meet their own TLS policy."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """An OAuth token endpoint on loopback, and a clock with which tests let its tokens expire."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

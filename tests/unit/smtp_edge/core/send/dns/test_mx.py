@@ -1,7 +1,5 @@
 """MX hosts: the table at the head of `smtp_edge.core.send.dns.mx`, the order, and the answers of a DNS server."""
 
-from __future__ import annotations
-
 import random
 from ipaddress import ip_network
 

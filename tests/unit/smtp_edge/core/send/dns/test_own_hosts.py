@@ -1,7 +1,5 @@
 """A cluster as backup MX: no member sends mail to another's listener, or to a host that is worse than a member."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip.linkstate import NodeId, NodeInfo, NodeRecord, Snapshot

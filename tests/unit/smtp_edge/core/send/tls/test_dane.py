@@ -1,7 +1,5 @@
 """DANE: both tables at the head of `smtp_edge.core.send.tls.dane`, row by row, and chains of real certificates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import timedelta
 

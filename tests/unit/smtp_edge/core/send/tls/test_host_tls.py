@@ -1,7 +1,5 @@
 """TLS towards one host: what follows a failed handshake, client certificates, old versions and clear passwords."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path

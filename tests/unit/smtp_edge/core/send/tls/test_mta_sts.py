@@ -1,7 +1,5 @@
 """MTA-STS: records, policies, and the first table at the head of `tls.mta_sts`, followed by the keeper."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

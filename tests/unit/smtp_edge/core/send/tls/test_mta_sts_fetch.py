@@ -1,7 +1,5 @@
 """Fetching a policy: from a host that is verified, without redirects, within bounds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

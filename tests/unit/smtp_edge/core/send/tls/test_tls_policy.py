@@ -1,7 +1,5 @@
 """What a session must be secured by: the tables at the head of `smtp_edge.core.send.tls.policy`, row by row."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

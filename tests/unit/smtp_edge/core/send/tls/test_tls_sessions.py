@@ -22,11 +22,6 @@ AUTHORITY = issue("authority", ca=True)
 SERVER = issue("mx.test", AUTHORITY, names=("mx.test",))
 
 
-@pytest.fixture(autouse=True)
-def _supported(monkeypatch):
-    monkeypatch.setattr(tls_sessions, "SUPPORTED", True)
-
-
 @pytest.fixture
 def verified(tmp_path):
     (tmp_path / "ca.pem").write_bytes(AUTHORITY.pem)

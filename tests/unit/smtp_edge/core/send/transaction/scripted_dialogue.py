@@ -1,7 +1,5 @@
 """Plays the client's side of a transaction against a list of reply codes, without a socket."""
 
-from __future__ import annotations
-
 from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.transaction.dialogue import Step, dialogue

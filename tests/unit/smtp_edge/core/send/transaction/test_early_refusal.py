@@ -1,7 +1,5 @@
 """A server that refuses a large message in the middle and closes at once is still heard."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Whose fault a reply is, and how long a session may take."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Spooled mail data that is damaged on our own disk: no part of it ever counts as sent, and no hop is blamed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path

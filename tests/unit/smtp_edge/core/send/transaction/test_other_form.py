@@ -1,7 +1,5 @@
 """Odd mail for next hops that lack something: it arrives, changed only where it must be, or is refused aloud."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

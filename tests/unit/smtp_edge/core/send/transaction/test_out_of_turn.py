@@ -4,8 +4,6 @@ The dot (or LAST) goes out behind a whole message and nowhere else; a session in
 nothing further; and no server, however it understands line ends, finds an end inside.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path

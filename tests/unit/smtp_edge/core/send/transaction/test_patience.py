@@ -1,7 +1,5 @@
 """Silence ends an attempt, and slowness does not (RFC 5321 section 4.5.3.2); an old connection may end at any time."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

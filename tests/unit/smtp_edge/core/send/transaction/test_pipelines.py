@@ -1,7 +1,5 @@
 """An envelope behind the previous final dot saves a round trip, and endangers neither of the two messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """LMTP, CHUNKING, LIMITS, HELO: what a next hop speaks besides plain ESMTP, and what it cannot."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The stream between relays: the real client speaks to the real peers' listener."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

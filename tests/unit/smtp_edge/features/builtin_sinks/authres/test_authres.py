@@ -1,7 +1,5 @@
 """What needs no DNS of authres: body hashes as dkimpy has them, the field, who claims to be us, records of DMARC."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import sys

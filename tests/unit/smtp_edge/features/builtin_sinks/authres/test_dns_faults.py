@@ -1,7 +1,5 @@
 """A sender whose DNS fails or hangs affects no other mail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """SPF by the rules of RFC 7208, with a zone in place of the DNS."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import dns.rdata

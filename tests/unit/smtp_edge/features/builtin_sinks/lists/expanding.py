@@ -5,8 +5,6 @@ await world.send(mail, sender="sue@example.net", to="team@example.org")
 assert world.arrived("ann@example.org") == [...]
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

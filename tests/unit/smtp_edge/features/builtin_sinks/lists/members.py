@@ -1,7 +1,5 @@
 """Fills a mailing list without the mail that subscribing takes."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterable
 

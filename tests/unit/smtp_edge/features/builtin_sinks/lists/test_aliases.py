@@ -1,7 +1,5 @@
 """Aliases: which entry counts, what a file may not say, and that reports stay about what the sender wrote."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Mailing lists without a node: who may do what, what waits, what comes back, and that nothing happens twice."""
 
-from __future__ import annotations
-
 import email
 import email.policy
 import re

@@ -1,7 +1,5 @@
 """The commands in a request to a list, as people type and paste them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Builds a milter sink without a node, and packets of the milter protocol."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is told, what the answers come to, and answers that do not fit."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Where fields go that a filter adds, changes and removes."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.features.builtin_sinks.milter.edits import apply_to_fields

@@ -1,7 +1,5 @@
 """A filter of these tests: what it is told, what its answers come to, and one that is mad."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import struct

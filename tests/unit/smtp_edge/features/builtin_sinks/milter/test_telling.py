@@ -1,7 +1,5 @@
 """Fields and parameters as filters are told of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from smtp_edge.envelope import BodyType, Envelope

@@ -1,7 +1,5 @@
 """Packets as mfdef.h has them, and garbage."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

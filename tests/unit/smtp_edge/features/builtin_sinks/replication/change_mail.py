@@ -1,7 +1,5 @@
 """Builds changes of a replicated table, and delivers them to an applier as mail."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

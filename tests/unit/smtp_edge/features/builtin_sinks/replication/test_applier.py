@@ -1,7 +1,5 @@
 """The applier on SQLite and a real PostgreSQL: each change once, in order of versions; invalid messages are held."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

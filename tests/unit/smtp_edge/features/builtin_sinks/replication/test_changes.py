@@ -1,7 +1,5 @@
 """What a document of changes may say, and that everything else is refused with a reason."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 

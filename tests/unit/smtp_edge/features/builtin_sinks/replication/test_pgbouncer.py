@@ -1,7 +1,5 @@
 """PostgreSQL behind PgBouncer, in both pool modes, with more clients than connections to the server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import replace

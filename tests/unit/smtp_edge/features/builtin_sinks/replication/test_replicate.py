@@ -1,7 +1,5 @@
 """Replication from table to table: triggers note each change, messages carry them, the applier applies each once."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

@@ -6,8 +6,6 @@ Prints a line of JSON for each run: at which step it was killed, what a reader s
 Every other time the reader has moved the file from new to cur in between, as IMAP servers do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -6,8 +6,6 @@ Each run is for a recipient of its own (`kill-N@box.test`). Prints a line of JSO
 and what the sink said when it was asked again. Who called it looks into the database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What every mail store must do: a store's test class inherits `StoreContract` and gives the fixture `shelf`."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Copies of mail: by a blind recipient, or as files that are there, whole, before the 250; or it is not taken."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Mailboxes on disk: which address is which folder, quotas, modes, and what a disk in trouble means."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Mail in a database: the contract of stores on SQLite, and what settings mean."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the webhook's endpoint may answer and what that means, and which URLs and secrets are taken."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
