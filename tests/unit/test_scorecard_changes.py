@@ -3,7 +3,13 @@
 import msgspec
 import pytest
 
+from tests.bench.lab.rule_removals import REMOVALS
 from tests.bench.lab.scorecard_changes import Loss, find_change, find_reason, parse_losses
+from tests.bench.lab.scorecard_rows import list_rows
+
+
+def test_the_scenario_of_each_rule_is_a_row():
+    assert {removal.scenario.__name__ for removal in REMOVALS.values()} <= list_rows().keys()
 
 
 @pytest.mark.parametrize(

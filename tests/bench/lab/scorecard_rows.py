@@ -131,7 +131,7 @@ def list_rows() -> dict[str, Callable[[int], Figures]]:
     rows = {
         name: partial(measure, function)
         for name, function in inspect.getmembers(rule_scenarios, inspect.isfunction)
-        if function.__annotations__.get("return") == "Span"
+        if function.__annotations__.get("return") is rule_scenarios.Span
     }
     for keys in itertools.product(LAYOUTS, ("plain", "ses", "m365"), ("healthy", "newsletter", "hang"), (1, 3)):
         rows["/".join(map(str, keys))] = partial(measure_setup, build_setup(*keys))
