@@ -96,7 +96,8 @@ class RelayPolicy(FileOwner):
             return None
         local = recipient.address.rpartition("@")[0]
         if not local.isascii():  # a next hop that normalises Unicode may turn a full-width sign into one of these
-            local = unicodedata.normalize("NFKC", local).replace('"', "@")
+            unquoted = local.replace('"', "")
+            local = unicodedata.normalize("NFKC", unquoted).replace('"', "@")
         if HIDDEN_DESTINATION.intersection(local) or is_look_alike(recipient.domain):
             return self._refusal
         return None if self._domains.matches(recipient.domain or self._home) else self._refusal

@@ -185,6 +185,7 @@ async def test_no_reverse_path_opens_the_door(tmp_path: Path, sender: str) -> No
         ("<ann@HERE.Test.>", "ann@HERE.Test"),
         ("<@far.test:ann@here.test>", "ann@here.test"),
         ("<ann@any.sub.test>", "ann@any.sub.test"),
+        ('<"j\u00f6rg k"@here.test>', '"j\u00f6rg k"@here.test'),
         ("<ann@\u212aind.test>", "ann@\u212aind.test"),  # the Kelvin sign is a K, to us and to IDNA
     ],
     ids=ascii,
