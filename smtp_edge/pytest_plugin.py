@@ -12,6 +12,7 @@ import inspect
 import os
 import sys
 import warnings
+from annotationlib import Format
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
@@ -74,8 +75,9 @@ def smtp_cluster(request: pytest.FixtureRequest, _smtp_cluster_launcher: Launche
     from smtp_edge.testing.errors import RoutingLeftOutWarning
 
     marker = request.node.get_closest_marker("smtp_cluster", pytest.mark.smtp_cluster.mark)
+    signature = inspect.signature(_build_request, annotation_format=Format.FORWARDREF)
     try:
-        arguments = inspect.signature(_build_request).bind(request.config.rootpath, *marker.args, **marker.kwargs)
+        arguments = signature.bind(request.config.rootpath, *marker.args, **marker.kwargs)
     except TypeError as error:
         raise pytest.fail.Exception(f"the marker smtp_cluster: {error}", pytrace=False) from None
     wanted = _build_request(*arguments.args, **arguments.kwargs)
