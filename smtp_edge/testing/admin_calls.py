@@ -5,10 +5,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.grpc_target import open_target
 from smtp_edge.testing.errors import ClusterError
 from smtp_edge.testing.process import POLL_S
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 CALL_TIMEOUT_S = 1.0
 """How long a node may take to answer. It is short, so that a killed node does not stall the display."""

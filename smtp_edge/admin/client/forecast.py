@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from router.class_ids import ALL_DOMAINS, name_route
 from router.hop_ids import name_hop
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.wording import name_node
 from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.base.monitoring.causes import CRITICAL, NOTE, UNKNOWN, Level
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.node_client import NodeClient
@@ -25,11 +25,15 @@ class Statement(NamedTuple):
     text: str
 
 
+type WhatIfResponse = pb.WhatIfResponse
+"""A class evaluates the types of its fields. Without this alias, that would import protobuf."""
+
+
 @dataclass(frozen=True, slots=True)
 class Outlook:
     """What would become of the mail after a change."""
 
-    answer: pb.WhatIfResponse
+    answer: WhatIfResponse
     stopped: Mapping[str, Sequence[str]]
     """For each class, the nodes that would lose their last path to an exit, whether or not they have such mail now."""
     is_intake_closed: bool

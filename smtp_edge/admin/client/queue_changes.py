@@ -15,11 +15,11 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer, list_named_values, list_values
 from smtp_edge.admin.client.queue_pages import add_changes, change_pages, has_new_conditions, refuse_old_node
 from smtp_edge.admin.client.verdict import Extent, Remedy, Verdict
 from smtp_edge.base.monitoring.amounts import count_deliveries, count_of
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.cluster import Ask
@@ -45,11 +45,15 @@ DONE = {
 }
 
 
+type ChangeQueueRequest = pb.ChangeQueueRequest
+"""A class evaluates the types of its fields. Without this alias, that would import protobuf."""
+
+
 @dataclass(frozen=True, slots=True)
 class Change:
     """What an action has done at each node. If the request is a dry run, this is the plan of the action."""
 
-    request: pb.ChangeQueueRequest
+    request: ChangeQueueRequest
     answers: list[ChangeAnswer]
     """An answer has both a value and a failure if its node has failed after it had changed some mail."""
     gone: int = 0

@@ -3,11 +3,11 @@
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.admin.client.verdict import Extent, Remedy, Verdict
 from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.config.values.sender_names import Sender, SenderNames, expand_name, identify, parse_name, unwrap_name
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.node_client import NodeClient

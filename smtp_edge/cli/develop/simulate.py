@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.cli.shared.common import EXIT_BAD_CONFIGURATION, EXIT_NOT_DONE, EXIT_UNREACHABLE, FILE, fail
 from smtp_edge.cli.watch.what_if import Rate
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.simulation import Mesh

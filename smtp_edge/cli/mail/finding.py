@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.times import Period, parse_period
 from smtp_edge.cli.shared.all_nodes import Caller, exit_on_failure
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.gaps import Gap

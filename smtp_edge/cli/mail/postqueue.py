@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.wording import reword_routing
 from smtp_edge.base.smtp import drop_folder
 from smtp_edge.cli.shared.common import CONFIG, fail
 from smtp_edge.config.own_classes import EVENTS_CLASS
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.node_client import NodeClient

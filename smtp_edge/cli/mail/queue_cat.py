@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import list_named_values, list_values
 from smtp_edge.admin.client.content import read_content
 from smtp_edge.admin.client.node_client import NodeClient
@@ -19,6 +18,7 @@ from smtp_edge.cli.shared.all_nodes import Caller, drop_absent, exit_on_failure,
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, fail, to_json_object
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.sinks.message.preview import Preview, build_preview, escape_controls
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 def print_message(caller: Caller, queue_id: str, output: Path | None, *, header_only: bool, as_text: bool) -> None:

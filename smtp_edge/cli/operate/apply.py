@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import Failure
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.error_text import ExplainedError, tidy_error_text
@@ -19,6 +18,7 @@ from smtp_edge.cli.operate.reload import RELOAD_MAX_S
 from smtp_edge.cli.shared.all_nodes import Caller
 from smtp_edge.cli.shared.common import CONFIG, EXIT_NOT_DONE, EXIT_TRY_AGAIN, fail
 from smtp_edge.cli.shared.endpoints import locate, read_location
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.cli.operate.apply_search import Search

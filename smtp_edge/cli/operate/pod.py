@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.cli.shared.common import CONFIG, EXISTING_FOLDER, EXIT_NOT_DONE, Duration, fail
 from smtp_edge.cli.shared.endpoints import locate, open_client
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 CHECK_S = 10.0
 """The time between two rounds of the sidecar."""

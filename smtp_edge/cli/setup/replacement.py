@@ -7,11 +7,11 @@ from pathlib import Path
 import click
 
 from gossip.pki.identity import Member
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.base.monitoring.amounts import count_deliveries
 from smtp_edge.cli.shared.endpoints import open_client
 from smtp_edge.setup.enrollment.names import NodeNames
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 def list_members(config: Path) -> list[pb.Node]:

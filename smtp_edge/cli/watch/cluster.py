@@ -10,7 +10,6 @@ from pathlib import Path
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.admin.wording import name_node, omit_events
 from smtp_edge.base.monitoring.copies_status import STATE_WORDS
@@ -19,6 +18,7 @@ from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client
 from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table, wrap
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 ROOT_SHOWN = 8
 """How many digits of the hash of a node's gossip database are printed. That is enough to see that two hashes differ."""

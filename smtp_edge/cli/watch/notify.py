@@ -4,10 +4,10 @@ import sys
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.answers import list_values
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller, show_answers
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, read_option
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 TIMEOUT_S = 180.0
 """Enough for the node to give up on all targets."""

@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.cli.shared.all_nodes import CALL_MANY, Caller
 from smtp_edge.cli.shared.common import EXIT_TRY_AGAIN, Duration, fail
 from smtp_edge.cli.watch.status_text import show_status
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 if TYPE_CHECKING:
     from smtp_edge.admin.client.node_client import NodeClient

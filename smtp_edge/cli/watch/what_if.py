@@ -7,11 +7,11 @@ import click
 
 from router.class_ids import name_route, split_class_id
 from router.hop_ids import name_hop
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.forecast import Outlook, list_unproven, measure_left_mps
 from smtp_edge.admin.wording import NO_HOST, name_node
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.cli.shared.tables import printable, table, wrap
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 PER_S = "/s"
 ASSUMED = "A capacity is measured only while a smart host is full. Any other host is assumed to take all that it may."

@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from router.decision import HopState
-from smtp_edge.admin import messages as pb
 from smtp_edge.testing.admin_calls import AdminCalls
 from smtp_edge.testing.faults import Faults, HangRule
 from smtp_edge.testing.log_reader import LogReader
@@ -28,6 +27,7 @@ from smtp_edge.tools.demo.ledger import Ledger, build_ledger, to_json, to_text
 from smtp_edge.tools.demo.relay_watch import DownWatch, find_doubts, measure_reroute, read_attempts
 from smtp_edge.tools.demo.screen import DemoSnapshot, Screen, describe_routes, name_program
 from smtp_edge.tools.demo.submit import Submitter
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 HOSTS = tuple(
     HostPlan(letter, rate_mps, spread=0.45, per_second_max=round(1.5 * rate_mps))

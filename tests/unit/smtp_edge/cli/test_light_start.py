@@ -23,10 +23,11 @@ HEAVY = {"grpc", "networkx", "msgspec", "cryptography", "aiohttp", "aiosmtpd", "
          "google.protobuf", "prometheus_client", "structlog", "tomlkit"}  # fmt: skip
 LIST_MODULES = """
 import json, sys
-from click.testing import CliRunner
 from smtp_edge.cli import cli
-CliRunner().invoke(cli, sys.argv[1:])
-print(json.dumps(sorted(sys.modules)))
+try:
+    cli.main(sys.argv[1:])
+except SystemExit:
+    print("", json.dumps(sorted(sys.modules)), sep="\\n")
 """
 NODE = """
 node = {{ name = "n", hostname = "relay.example.org" }}

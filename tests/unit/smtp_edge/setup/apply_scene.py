@@ -9,12 +9,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from gossip.pki.identity import certificate_der, node_id_of
-from smtp_edge.admin import messages as pb
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.cli import cli
 from smtp_edge.cli.operate import apply as command
 from smtp_edge.setup.apply.receiver import Answer, ConnectionLost, HostKey, Request, do_step
 from smtp_edge.setup.apply.targets import Target
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 SHARED = """[[route]]
 via = ["out"]

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.cli.mail.find_archived import _list_delivered
 from smtp_edge.features.builtin_sinks.archive import envelope_fields
 from smtp_edge.tools.archive_files import ArchivedEnvelope, ArchiveFolder, split_envelope
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 ADDRESSES = st.text("aü'+- >:", min_size=1).map('"{}"@a.test'.format)
 MESSAGE = b"Return-Path: <own@a.test>\r\nSubject: a\r\n\r\nX-Envelope-To: text@a.test\r\n"

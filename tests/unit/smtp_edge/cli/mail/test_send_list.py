@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from smtp_edge.admin import messages as pb
 from smtp_edge.admin.client.search import Findings
 from smtp_edge.cli import cli
 from smtp_edge.cli.mail import send_list
@@ -17,6 +16,7 @@ from smtp_edge.tools import submit
 from smtp_edge.tools.resend_journal import find_journal, open_journal
 from smtp_edge.tools.resend_list import build_line
 from tests.support.servers.keeper import Keeper
+lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 CLEAN = "1.eml -- ann@a.test books@a.test\n2.eml -- bob@a.test\n"
 COPIES = [("1", "ann@a.test"), ("1", "books@a.test"), ("2", "bob@a.test")]
