@@ -112,7 +112,8 @@ def make_environment(uv: str | None) -> None:
         import ensurepip  # noqa: F401
     except ImportError:
         debian.install_packages([f"python3.{sys.version_info[1]}-venv"], "to create .venv")
-    shell.run([python, "-m", "venv", "--clear", VENV])
+    # Tests run nodes as other users, who may be unable to follow a link in this user's home.
+    shell.run([os.path.realpath(python), "-m", "venv", "--clear", VENV])
 
 
 def is_foreign(path: Path) -> bool:

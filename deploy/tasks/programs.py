@@ -46,7 +46,7 @@ APT_PEERS = {
 APT_LIBRARIES = {
     "TLS in swaks": "libnet-ssleay-perl",
     "playwright's driver": "libatomic1",
-    "Mailman's environment": "python3-venv",
+    "Mailman and fail2ban": "python3-venv",
     "ldap: in postmap": "postfix-ldap",
     "mysql: in postmap": "postfix-mysql",
     "pgsql: in postmap": "postfix-pgsql",

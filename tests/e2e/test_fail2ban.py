@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -55,7 +54,7 @@ def forge_lines() -> list[str]:
 def find_banned(folder: Path, lines: list[str], mode: str) -> list[str]:
     (folder / "log").write_text("\n".join(lines) + "\n")
     libraries = {"PYTHONPATH": str(PEERS / "fail2ban/usr/lib/python3/dist-packages")}
-    command = [sys.executable, str(find_command("fail2ban-regex")), "-o", "ip", "log", f"{FILTER}[mode={mode}]"]
+    command = [str(find_command("fail2ban-regex")), "-o", "ip", "log", f"{FILTER}[mode={mode}]"]
     done = subprocess.run(command, cwd=folder, env=os.environ | libraries, capture_output=True, text=True, check=True)
     return done.stdout.split()
 

@@ -6,6 +6,7 @@ import sqlite3
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -217,7 +218,7 @@ def test_all_members_get_one_copy_each_through_kills_of_the_relay(node: Node) ->
     assert set(copies) == {*members, ANN}
     doubled = sum(number - 1 for number in copies.values())
     assert doubled <= 3 * 60, f"{doubled} copies more than in flight at three kills"
-    with sqlite3.connect(relay.data_dir / "queue" / "queue.db") as connection:
+    with closing(sqlite3.connect(relay.data_dir / "queue" / "queue.db")) as connection:
         (entries,) = connection.execute("SELECT count(*) FROM entry WHERE document LIKE '%\"verp\":true%'").fetchone()
     assert entries == 1, "the list was expanded once"
 

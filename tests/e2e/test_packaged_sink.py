@@ -18,15 +18,15 @@ from tests.unit.smtp_edge.sinks.page import block
 
 PROJECT = """\
 [build-system]
-requires = ["setuptools"]
-build-backend = "setuptools.build_meta"
+requires = ["hatchling"]
+build-backend = "hatchling.build"
 
 [project]
 name = "greeting"
 version = "1"
 
-[tool.setuptools]
-py-modules = ["greeting"]
+[tool.hatch.build.targets.wheel]
+only-include = ["greeting.py"]
 
 """
 BINDING = """\

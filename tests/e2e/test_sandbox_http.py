@@ -231,9 +231,8 @@ def test_the_compose_example_passes_from_another_network_namespace(tmp_path):
 def run_node(folder, script, **variables):
     (folder / "node_modules").symlink_to(NODEMAILER.parent)
     (folder / "suite.mjs").write_text(script)
-    done = subprocess.run(
-        ["node", "suite.mjs"], cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=900
-    )
+    command = ["node", "--test-reporter=tap", "suite.mjs"]
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=900)
     print(done.stdout, done.stderr)
     return done.stdout
 

@@ -232,6 +232,7 @@ def test_a_file_with_every_feature_reaches_and_writes_nothing_outside(tmp_path):
     own_ports = re.findall(r"(?:bind|getsockname).*htons\((\d+)\)", trace)
     assert set(re.findall(r"htons\((\d+)\)", connects)) <= set(own_ports)
     assert set(re.findall(r'inet_\w+\(.*?"(?:::ffff:)?(.*?)"', connects + sends)) == {"127.0.0.1"}
+    trace = re.sub(r'.*"/dev/shm", \S*O_TMPFILE.*', "", trace)  # a file in memory without a name, as of memfd_create
     paths = re.findall(r'(?:sun_path=|mkdir\()"(.*?)"', trace) + re.findall(r'"(.*?)", O_(?:WRONLY|RDWR)', trace)
     assert {path for path in paths if not path.startswith(folder)} <= {os.devnull}
     assert not re.findall(r'.*/outside[/."].*', trace)

@@ -4,7 +4,11 @@ strace counts the calls of each thread apart: `when=3` is the third call of whic
 point is a system call with a number, and a dry run tells which points there are.
 """
 
+import functools
 import re
+import subprocess
+import sys
+import tempfile
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -88,6 +92,18 @@ def build_command(
         what = f"error={error}" if error else "signal=KILL"
         words += ["-e", f"inject={point.call}:{what}:when={point.number}{'+' if lasting else ''}"]
     return words
+
+
+@functools.cache
+def find_sqlite_sync() -> str:
+    """Return the call with which SQLite syncs a file, which is `fsync` or `fdatasync`, depending on its build."""
+    with tempfile.TemporaryDirectory() as folder:
+        log = Path(folder, "log")
+        program = "import sqlite3; sqlite3.connect('probe.db').execute('CREATE TABLE probe (x)').connection.close()"
+        tracer = build_command(log, ("fsync", "fdatasync"))
+        subprocess.run([*tracer, sys.executable, "-c", program], cwd=folder, check=True)
+        (name,) = {call.name for call in read_calls(log) if call.subject == "probe.db"}
+    return name
 
 
 def read_calls(log: Path) -> list[Call]:

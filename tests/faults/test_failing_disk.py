@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.fork_server import ForkServer
-from tests.faults.strace import Call, Point, choose, find_points, read_calls
+from tests.faults.strace import Call, Point, choose, find_points, find_sqlite_sync, read_calls
 from tests.faults.trial import (
     FILES,
     FIRST_START,
@@ -61,13 +61,18 @@ async def test_a_call_that_fails_once_costs_a_4yz_at_most(
     assert sum(trial.hit for trial in trials) >= len(trials) * 0.9 - 1, "a call more or less from run to run"
 
 
-@pytest.mark.parametrize(("call", "count"), [("fdatasync", 3), ("fsync", 1), ("pwrite64", 1)])
+@pytest.mark.parametrize(("call", "count"), [("SQLite's sync", 3), ("fsync", 1), ("pwrite64", 1)])
 async def test_a_permanent_disk_failure_and_a_kill_lose_no_mail(
     fork_server: ForkServer, tmp_path: Path, call: str, count: int
 ) -> None:
     """What a failed sync left in the log may come back with the next start: then its file must be there as well."""
     scenario = FILES if FULL else Scenario("spooled", FILES.calls, MESSAGES[1:2])
-    points = [point for point in await find_wanted(fork_server, tmp_path, scenario, "EIO") if point.call == call]
+    wanted = await find_wanted(fork_server, tmp_path, scenario, "EIO")
+    if call == "SQLite's sync":
+        points = [point for point in wanted if point.call == find_sqlite_sync() and "queue.db" in wanted[point].subject]
+    else:
+        points = [point for point in wanted if point.call == call]
+    assert points
     chosen = points if FULL else points[:count]
     trials = await run_trials(fork_server, tmp_path, scenario, chosen, lambda *where: fail_for_good(*where, "EIO"))
     assert faults(trials) == []
@@ -76,9 +81,12 @@ async def test_a_permanent_disk_failure_and_a_kill_lose_no_mail(
 async def test_a_failed_sync_is_not_trusted_when_repeated(fork_server: ForkServer, tmp_path: Path) -> None:
     """Between a failed sync and the next promise: all that counts is copied, the copy is synced, the log is cut."""
     both = Scenario("both", (*FILES.calls, *NETWORK.calls), MESSAGES[:1])
+    points = await find_wanted(fork_server, tmp_path, both, "EIO")
+    log_sync = (find_sqlite_sync(), "queue.db-wal")
+    first_sync = next(point for point, call in points.items() if (call.name, call.subject) == log_sync)
     host = SmartHost()
     await host.start()
-    tracer = both.tracer(tmp_path, Point("fdatasync", 1), "EIO")
+    tracer = both.tracer(tmp_path, first_sync, "EIO")
     refusals: list[str] = []
     relay = await Process.start(fork_server, tmp_path / "queue", host, names="a", errors=tmp_path / "errors")
     await relay.ask("stop")
@@ -102,4 +110,4 @@ async def test_a_failed_sync_is_not_trusted_when_repeated(fork_server: ForkServe
     cut = between.index(("ftruncate", "queue.db-wal"))
     assert ("pwrite64", "queue.db-wal") not in between[1:cut]
     assert ("pwrite64", "queue.db-wal") in between[cut:]
-    assert ("fdatasync", "queue.db-wal") in between[cut:]
+    assert log_sync in between[cut:]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.faults.fork_server import ForkServer
 from tests.faults.promise import NONE, count_rows, read_table
-from tests.faults.strace import Call, choose, find_points
+from tests.faults.strace import Call, choose, find_points, find_sqlite_sync
 from tests.faults.trial import FILES, FIRST_START, NETWORK, PASSING, Scenario, dry_run, kill_at, run_trials
 from tests.faults.world import MESSAGES
 from tests.long_form import FULL
@@ -53,14 +53,14 @@ async def test_the_answer_goes_out_after_everything_that_it_promises_is_synced(
     answers = [number for number, call in enumerate(calls) if "250 2.0.0 Ok: queued" in call.text]
     assert len(answers) == 2
     inline, spooled = calls[: answers[0]], calls[answers[0] + 1 : answers[1]]
-    assert last(inline, "fdatasync", "queue.db-wal") > last(inline, "pwrite64", "queue.db-wal") > -1
+    assert last(inline, find_sqlite_sync(), "queue.db-wal") > last(inline, "pwrite64", "queue.db-wal") > -1
     steps = [
         last(spooled, "write", "incoming/a1"),
         last(spooled, "rename", "incoming/a1"),
         last(spooled, "fsync", "/spool/a1"),
         last(spooled, "fsync", "/spool>"),
         first(spooled, "pwrite64", "queue.db-wal", after=last(spooled, "fsync", "/spool>")),
-        last(spooled, "fdatasync", "queue.db-wal"),
+        last(spooled, find_sqlite_sync(), "queue.db-wal"),
     ]
     assert -1 not in steps
     assert steps == sorted(steps)
