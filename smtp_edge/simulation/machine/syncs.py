@@ -208,6 +208,10 @@ class _WatchedConnection(sqlite3.Connection):
     inode: _Inode
     _level = FULL
 
+    def __del__(self) -> None:
+        """Close the file, as the kernel does if a process is killed before it has stored the new connection."""
+        self.close()
+
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
         if not (self.in_transaction or sql.startswith(("SELECT", "PRAGMA"))):
             (self._level,) = super().execute("PRAGMA synchronous").fetchone()
