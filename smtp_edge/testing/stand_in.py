@@ -29,9 +29,8 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import AnyStr
 
-from aiosmtpd.smtp import MISSING, SMTP, AuthResult, Envelope, Session
-
 from smtp_edge.base.runtime.tls_context import add_certificate
+from smtp_edge.base.smtp.aiosmtpd_names import MISSING, SMTP, AuthResult, Envelope, Session
 from smtp_edge.testing.fault_mark import FaultMark
 from smtp_edge.testing.faults import OPENING_STAGES, Faults, HangRule, ReplyChooser, matches
 from smtp_edge.testing.records import build_record

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 import structlog
-from aiosmtpd.smtp import AuthResult, LoginPassword
 
 from smtp_edge.auth.api import Authenticator, AuthUnavailable
 from smtp_edge.auth.guard import Guard
 from smtp_edge.auth.users import USER_CHARACTERS_MAX
 from smtp_edge.base.runtime.outside_server import OutsideServer, ServerOut
+from smtp_edge.base.smtp.aiosmtpd_names import AuthResult, LoginPassword
 from smtp_edge.config.sections.listeners import LimitsSettings
 from smtp_edge.config.values.networks import find_client_key
 from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, LookupNeeded

@@ -13,7 +13,7 @@ import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from aiosmtpd.proxy_protocol import AF, PROTO, V2_CMD, get_proxy
+from smtp_edge.base.smtp.aiosmtpd_names import AF, PROTO, V2_CMD, get_proxy
 
 V1_BYTES_MAX = 107
 LENGTH_MAX = 4096

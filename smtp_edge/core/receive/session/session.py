@@ -27,7 +27,6 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, cast
 
 import structlog
-from aiosmtpd.smtp import SMTP, Envelope, Session
 
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.chunk_line import chunk_line
@@ -35,6 +34,7 @@ from smtp_edge.base.runtime.end_of_turn import end_of_turn
 from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.base.smtp import peer_stream
 from smtp_edge.base.smtp.address import SyntaxFault
+from smtp_edge.base.smtp.aiosmtpd_names import SMTP, Envelope, Session
 from smtp_edge.base.smtp.peer_extension import KEYWORD
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.policy.client_limits import ClientEvent
