@@ -2,6 +2,7 @@
 
 import pytest
 
+from router.explain.causes import Elsewhere
 from smtp_edge.admin import outage_words
 from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.outages import merge_sightings
@@ -188,3 +189,17 @@ def test_mail_whose_replies_are_lost_is_sent_three_times_and_may_have_arrived(me
     mesh.way("a", "main")
     mesh.run(20)
     assert not ask_for(mesh, "GetQueue").deliveries
+
+
+@pytest.mark.slow
+def test_a_host_that_refuses_a_routes_mail_at_another_node_stays_a_host_of_that_route(mesh):
+    """A node whose own route lacks the host knows of it only from the other node's advertisement."""
+    mesh.host("main", replies=[HostReply("554 Message rejected: Sending paused for this account.", "dot")])
+    mesh.host("dead")
+    mesh.relay("a", exits=["dead"])
+    mesh.relay("b", exits=["main"])
+    mesh.kill("dead", at=0)
+    mesh.load("b", 1, since=1, until=8, even=True)
+    mesh.run(21)
+    causes = mesh.relays["a"].node.engine.causes
+    assert Elsewhere(causes.views.snapshot, causes.node_id).hosts == {"default": {"host:main"}}
