@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import networkx as nx
+lazy import networkx as nx  # the API of sinks imports this module for `MeshGraph`, and starts faster without networkx
 
 type MeshGraph = nx.DiGraph[str]
 Attributes = Mapping[str, Any]

@@ -28,10 +28,10 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from router.limits.limit import Limit
 from router.limits.sender_counts import SenderCounts
+from router.planning.graph_copy import MeshGraph
 from router.reading import Stage
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, unstuff
@@ -59,9 +59,6 @@ from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.fields import split_header
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message
 from smtp_edge.sinks.message.new_body import Scratch
-
-if TYPE_CHECKING:
-    from router.planning.graph_copy import MeshGraph
 
 __all__ = ["CLIENT", "Expanded", "FakeNode", "Outcome", "ask", "deliver", "expand", "originate", "route", "running"]
 

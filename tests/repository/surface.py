@@ -9,7 +9,6 @@ import importlib
 import inspect
 import re
 import tomllib
-from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args
@@ -185,7 +184,7 @@ def list_parameters(path: str, value: Any) -> Iterator[str]:
     if isinstance(value, enum.EnumType):  # these parameters are Python's, and differ between its versions
         return
     try:
-        names = inspect.signature(value, annotation_format=Format.FORWARDREF).parameters
+        names = inspect.signature(value).parameters
     except TypeError, ValueError:
         return
     yield from (f"python {path}({name})" for name in names if name not in {"self", "args", "kwargs"})
