@@ -1,7 +1,7 @@
 """Defines the list of exits to which a message is bound, and decides at which other nodes each of them is sought.
 
 The first node knows why some mail may use only certain hosts: it has the sink, or knows the login. Later nodes do not,
-so the list travels with the message, and they use no other exit. Nodes up to f6f389a8 would ignore it, and get none.
+so the list travels with the message, and they use no other exit.
 
 One name can mean another server at each node, so the list has each host's address (`Terms.address`):
 

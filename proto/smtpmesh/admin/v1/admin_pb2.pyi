@@ -2067,9 +2067,7 @@ class Selection(_message.Message):
 
     @_builtins.property
     def logins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Release 0.12.0 ignores the following fields. See `is_exact` in the responses.
-        of whoever has submitted the mail; case and +tags are ignored
-        """
+        """of whoever has submitted the mail; case and +tags are ignored"""
 
     @_builtins.property
     def clients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2285,7 +2283,7 @@ class GetQueueResponse(_message.Message):
     moved: _builtins.int
     """of messages that another node took over, or that were exported; not in relayed, failed, expired"""
     is_exact: _builtins.bool
-    """the node knows all fields of Selection; false at release 0.12.0"""
+    """always true; the commands of 0.13.0 need it"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -2777,7 +2775,7 @@ class ChangeQueueResponse(_message.Message):
     still_held: _builtins.int
     """changed: one hold was released, but they have another"""
     is_exact: _builtins.bool
-    """false at release 0.12.0, which changes `other_recipients` too, and knows no plans"""
+    """always true; the commands of 0.13.0 need it"""
     @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of what was changed"""

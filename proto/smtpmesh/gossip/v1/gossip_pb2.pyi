@@ -790,8 +790,6 @@ class NodePayload(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _builtins.int
     PEER_RIGHTS_FIELD_NUMBER: _builtins.int
     HAS_ORDERS_FIELD_NUMBER: _builtins.int
-    COUNTS_MACHINES_FIELD_NUMBER: _builtins.int
-    SHARES_EVIDENCE_FIELD_NUMBER: _builtins.int
     DOUBTS_MX_FIELD_NUMBER: _builtins.int
     MX_FAILURE_LEVEL_FIELD_NUMBER: _builtins.int
     CANNOT_STORE_FIELD_NUMBER: _builtins.int
@@ -826,10 +824,6 @@ class NodePayload(_message.Message):
     """its admin.peers; empty: a release that takes no orders from the journal"""
     has_orders: _builtins.bool
     """its journal of orders is not empty"""
-    counts_machines: _builtins.bool
-    """always true; without it, 0.12.0 also counts the votes on a takeover by worker"""
-    shares_evidence: _builtins.bool
-    """it answers the failures in LoadPayload.evidence with its successes"""
     doubts_mx: _builtins.bool
     """its attempts suggest that it reaches no MX host at all"""
     mx_failure_level: _builtins.int
@@ -892,8 +886,6 @@ class NodePayload(_message.Message):
         accounts: _abc.Iterable[_builtins.str] | None = ...,
         peer_rights: _builtins.str = ...,
         has_orders: _builtins.bool = ...,
-        counts_machines: _builtins.bool = ...,
-        shares_evidence: _builtins.bool = ...,
         doubts_mx: _builtins.bool = ...,
         mx_failure_level: _builtins.int = ...,
         cannot_store: _builtins.bool = ...,
@@ -905,7 +897,7 @@ class NodePayload(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "counts_machines", b"counts_machines", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "shares_evidence", b"shares_evidence", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
