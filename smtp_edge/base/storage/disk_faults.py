@@ -1,7 +1,7 @@
 """Classifies the disk and database errors of the SQLite queue, and decides how the queue reacts to each kind.
 
 SQLite reports         meaning                                  consequence
-FULL                   no space; nothing was synced             each change is tried alone; 452
+FULL                   no space; nothing was synced             the reserve is used; 452
 BUSY, LOCKED           another program holds the database       the change fails; 451
 CORRUPT, NOTADB        a page is damaged                        no new mail until the next start; 451
 any other I/O error    a write, a sync or a lock failed         suspect: see below; 451

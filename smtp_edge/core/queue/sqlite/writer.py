@@ -1,12 +1,13 @@
 """The writer of the SQLite queue: commits batches, and handles a full, failing or damaged disk.
 
-    well ──no space──> full: the reserve is freed and each change is tried alone; every `TRIAL_S` as when suspect
+    well ──no space──> full: the log is emptied, then the reserve is freed; every `TRIAL_S` as when suspect
       ^  ──I/O error─> suspect: every change is refused; every `TRIAL_S` the log is emptied, then a test write
       (disk_faults.py) └─── the test has succeeded, and there is a reserve again ───┘
     any ──damage──> damaged: no new mail until the next start; stored mail is delivered as far as it can be read
         (or the database's files were removed or replaced, so that the next start would not find new mail)
 
-A checkpoint follows a commit if the log has grown, and the file shrinks between commits (shrink.py).
+A checkpoint follows a commit if the log has grown, and the file shrinks between commits (shrink.py). A commit first
+allocates the space by which its checkpoint will enlarge the file, so the log can be emptied however full the disk is.
 """
 
 import math
@@ -19,13 +20,14 @@ from typing import Any
 
 import structlog
 
-from smtp_edge.base.storage.disk_faults import find_fault, translate
+from smtp_edge.base.storage.disk_faults import FULL_ERRORS, find_fault, translate
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.core.queue.sql.rows import PAGE_BYTES
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
 from smtp_edge.core.queue.sqlite.sets import apply_sets
@@ -50,8 +52,7 @@ class Probe(Change[None]):
 class SQLiteWriter(GroupCommitWriter):
     """The thread that commits batches of changes to SQLite, and handles a full or failing disk.
 
-    `test_disk` writes a test file and recreates the file that reserves disk space, or raises. `free_reserve` deletes
-    that file, and returns False if there was none. Both are called on the thread.
+    `test_disk` writes a test file and acquires `reserve` again, or raises. It is called on the thread.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class SQLiteWriter(GroupCommitWriter):
         directory: Path,
         *,
         test_disk: Callable[[], None],
-        free_reserve: Callable[[], bool],
+        reserve: DiskReserve,
         remove_file: Callable[[str], None],
         on_committed: Callable[[Sequence[TotalsChanges]], None],
         on_abandoned: Callable[[Sequence[Claim]], None],
@@ -71,7 +72,7 @@ class SQLiteWriter(GroupCommitWriter):
         self._wal = wal
         self._shrinker = Shrinker(connection, wal, directory)
         self._test_disk = test_disk
-        self._free_reserve = free_reserve
+        self._reserve = reserve
         self._tested_at = 0.0
         self._doubtful_files: set[str] = set()
         """The spool files of commits that reported an error but may have reached the disk. They must be kept."""
@@ -108,13 +109,15 @@ class SQLiteWriter(GroupCommitWriter):
     def _commit_on_full_disk(self, batch: Sequence[Job[Any]], fault: StoreFault) -> list[JobResult]:
         """Retry a batch that found the disk full, and refuse the changes in it that add new mail.
 
-        The reserved disk space is freed for the other changes. If that is not enough, they are tried one by one.
+        The other changes get the space of the log, and then the reserve. If that is not enough, they are tried one by
+        one.
         """
         urgent = [job for job in batch if not job.change.adds_mail]
         results = [JobResult(job, error=fault.error) for job in batch if job.change.adds_mail]
         if not urgent:
             return results
-        if self._free_reserve() or len(urgent) < len(batch):
+        has_emptied_log = self._wal.has_changes and self._empty_log()
+        if has_emptied_log or self._reserve.release() or len(urgent) < len(batch):
             return results + self.commit(urgent)
         if len(urgent) == 1:
             return [*results, JobResult(urgent[0], error=fault.error)]
@@ -127,6 +130,8 @@ class SQLiteWriter(GroupCommitWriter):
         try:
             done = apply_sets(connection, batch)
             results = [done.get(job) or job.apply(connection) for job in batch]
+            ((pages,),) = connection.execute("PRAGMA page_count").fetchall()
+            self._reserve.extend_database(pages * PAGE_BYTES)
             connection.execute("COMMIT")
         except BaseException:
             if connection.in_transaction:  # SQLite has rolled back already if the disk was full
@@ -213,7 +218,7 @@ class SQLiteWriter(GroupCommitWriter):
             self._test_disk()
             self._wal.try_commit()
         except Exception as error:
-            self._free_reserve()
+            self._reserve.release()
             self.note_error(error)
         else:
             # Event queue.trouble_over: The queue can be written again.
@@ -260,18 +265,22 @@ SHARE = 32
 
 
 class DiskReserve:
-    """A file that reserves disk space for recording the outcomes of deliveries. Used on the writer's thread.
+    """Reserves the disk space for recording the outcomes of deliveries. Used on the writer's thread.
 
     A node with a full disk can refuse new mail, but it must record what a next hop has accepted, or the next start
-    sends that mail again. The file is deleted when a commit finds no space, and new mail is refused until the file can
-    be created again.
+    sends that mail again. A file holds that space. It is deleted when a commit finds no space, and new mail is refused
+    until the file can be created again. The space that checkpoints need is held in the database's own file.
     """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESERVE
+        self._database: int | None = None
+        """A descriptor of the database's file. It stays open, because closing it would release SQLite's locks."""
 
     def acquire(self) -> None:
         """Reserve the space unless it is reserved already. If OSError is raised, no space is reserved."""
+        if self._database is None:
+            self._database = os.open(self._path.with_name(DATABASE), os.O_RDWR | os.O_CLOEXEC)
         if self._path.exists():
             return
         disk = os.statvfs(self._path.parent)
@@ -283,6 +292,27 @@ class DiskReserve:
             raise
         finally:
             os.close(descriptor)
+
+    def extend_database(self, size_bytes: int) -> None:
+        """Make the database's file at least this large. Raises OSError if there is no space.
+
+        SQLite ignores the zeros beyond its last page, and a checkpoint cuts off those that it does not need.
+        """
+        if self._database is None:
+            return
+        try:
+            present_bytes = os.lseek(self._database, 0, os.SEEK_END)
+            if present_bytes < size_bytes:
+                os.posix_fallocate(self._database, present_bytes, size_bytes - present_bytes)
+        except OSError as error:
+            if error.errno in FULL_ERRORS:  # not every file system can allocate, and the commit shows other faults
+                raise
+
+    def close(self) -> None:
+        """Close the database's file. Call this after SQLite has closed it."""
+        if self._database is not None:
+            os.close(self._database)
+            self._database = None
 
     def release(self) -> bool:
         """Free the reserved space. Return False if there was no reserve."""

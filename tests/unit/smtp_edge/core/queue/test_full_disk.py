@@ -27,10 +27,10 @@ BODY = HEADER + b"x" * 50_000 + b"\r\n"
 
 
 @pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
+def small_disk(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     path = tmp_path / "disk"
     path.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", f"size={SIZE_BYTES}", "tmpfs", str(path)]
+    command = ["mount", "-t", "tmpfs", "-o", f"size={getattr(request, 'param', SIZE_BYTES)}", "tmpfs", str(path)]
     try:
         mounted = subprocess.run(command, capture_output=True, text=True).returncode == 0
     except FileNotFoundError:
@@ -153,4 +153,22 @@ async def test_a_start_waits_for_space_if_even_the_reserve_is_gone(small_disk: P
         Settings(node=NodeSettings(name="relay", data_dir=small_disk)), store, asyncio.Event(), show
     )
     assert shown == ["waiting: no space left for the queue's database"]
+    await store.close()
+
+
+@pytest.mark.parametrize("small_disk", [32 * 1024 * 1024], indirect=True)
+@pytest.mark.parametrize(("size_bytes", "count"), [(4000, 300), (200_000, 3), (200_000, 40)])
+async def test_a_backlog_leaves_although_the_log_holds_more_than_the_reserve(
+    small_disk: Path, size_bytes: int, count: int
+) -> None:
+    body = HEADER + b"x" * size_bytes + b"\r\n"
+    store = build_store(small_disk / "queue")
+    await store.open()
+    stored = await asyncio.gather(
+        *(store.put(build_new(data=MailData(len(body), body, header=HEADER))) for _ in range(count))
+    )
+    fill_disk(small_disk / "ballast")
+    for each in stored:
+        await store.settle([build_end(claim) for claim in each.claims])
+    assert not any(store.backlog_counts().values())
     await store.close()
