@@ -36,7 +36,7 @@ def warn_of_old_libraries(settings: Settings) -> Iterator[str]:
 
 def _warn_of_psycopg() -> Iterator[str]:
     try:
-        import psycopg
+        import psycopg  # noqa: PLC0415
     except ImportError:  # the check of `queue.store` reports that
         return
     if tuple(map(int, re.findall(r"\d+", psycopg.__version__))) < PSYCOPG_MIN:

@@ -4,6 +4,7 @@ from contextlib import closing
 from pathlib import Path
 
 from smtp_edge.core.queue.folder.remote import RemoteQueue
+lazy from smtp_edge.features.postgres.connection import connect
 
 COUNT = "SELECT count(*) FROM entry WHERE finished_at IS NULL"
 
@@ -14,9 +15,7 @@ def count_remote_mail(queue: RemoteQueue) -> int:
     Returns 1 if the database cannot be read, so that callers do not mistake it for an empty one.
     """
     try:
-        import psycopg
-
-        from smtp_edge.features.postgres.connection import connect
+        import psycopg  # noqa: PLC0415
     except ImportError:
         return 1
     try:

@@ -20,7 +20,6 @@ from smtp_edge.admin.client.answers import UnreachableError
 from smtp_edge.admin.client.connection import METHODS
 from smtp_edge.cli import cli
 from smtp_edge.cli.operate import pod
-from smtp_edge.setup import kubernetes
 from smtp_edge.setup.kubernetes import KubernetesError, list_gone, provide_identity
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -119,7 +118,7 @@ def test_a_killed_pod_is_not_forgotten_if_its_volume_may_have_the_only_copy_of_m
 
     connect(monkeypatch, call)
     monkeypatch.setattr(pod, "time", SimpleNamespace(sleep=lambda _: sys.exit(0)))
-    monkeypatch.setattr(kubernetes, "read_replicas", lambda _: 3)
+    monkeypatch.setattr("smtp_edge.cli.operate.pod.read_replicas", lambda _: 3)
     (config := tmp_path / "node.toml").touch()
     command = ["pod", "sidecar", str(make_secret(tmp_path / "secret")), "--name=mx-0", f"--config={config}", *options]
     assert CliRunner().invoke(cli, command).exit_code == 0
@@ -167,7 +166,7 @@ def test_only_a_removed_pod_waits_until_its_mail_is_safe(
     monkeypatch.setattr(
         pod, "time", SimpleNamespace(monotonic=iter(range(0, 1000, 100)).__next__, sleep=lambda _: None)
     )
-    monkeypatch.setattr(kubernetes, "read_replicas", read_replicas)
+    monkeypatch.setattr("smtp_edge.cli.operate.pod.read_replicas", read_replicas)
     assert CliRunner().invoke(cli, ["pod", "drain", "--name", "mx-2"]).exit_code == 0
     assert (calls.count("DrainNode"), calls.count("GetDrain")) == (1 + (silent == "DrainNode"), checks)
 
@@ -184,7 +183,7 @@ class StoppingPod:
         self._members = members
         connect(monkeypatch, self._call)
         monkeypatch.setattr(pod, "time", SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep))
-        monkeypatch.setattr(kubernetes, "read_replicas", self._read_replicas)
+        monkeypatch.setattr("smtp_edge.cli.operate.pod.read_replicas", self._read_replicas)
 
     def stop(self, name: str, **variables: str) -> Result:
         return CliRunner().invoke(cli, ["pod", "drain"], env={"POD_NAME": name, "POD_GRACE_PERIOD": "300s"} | variables)
@@ -283,7 +282,7 @@ def test_the_sidecar_reports_the_volume_of_a_removed_pod_with_mail_once(
     connect(monkeypatch, lambda method, _request: answers.get(method))
     goes_on = iter([True, False])
     monkeypatch.setattr(pod, "time", SimpleNamespace(sleep=lambda _: next(goes_on) or sys.exit(0)))
-    monkeypatch.setattr(kubernetes, "read_replicas", lambda _: 3)
+    monkeypatch.setattr("smtp_edge.cli.operate.pod.read_replicas", lambda _: 3)
     (config := tmp_path / "node.toml").touch()
     command = ["pod", "sidecar", str(make_secret(tmp_path / "secret")), "--name=mx-0", f"--config={config}"]
     result = CliRunner().invoke(cli, command)

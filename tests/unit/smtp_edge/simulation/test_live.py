@@ -146,7 +146,7 @@ def fake_client(*_: object, **__: object) -> Iterator[SimpleNamespace]:
 
 @pytest.mark.slow
 def test_from_live_summarises_runs_and_writes_the_mesh(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("smtp_edge.cli.shared.endpoints.open_client", fake_client)
+    monkeypatch.setattr("smtp_edge.cli.develop.simulate.open_client", fake_client)
     words = ["simulate", "--from-live", "unix:x", "--duration", "5", "--write", str(tmp_path / "mesh.toml")]
     found = CliRunner().invoke(cli, words)
     assert found.exit_code == 0, found.output
