@@ -1,4 +1,4 @@
-"""Names what will not work with libraries that are too old, and that installing smtpmesh does not replace.
+"""Finds libraries that are too old, and that installing smtpmesh does not replace.
 
 SQLite comes with the system. psycopg belongs to an extra, which pip leaves alone unless an upgrade names it.
 """
@@ -6,35 +6,31 @@ SQLite comes with the system. psycopg belongs to an extra, which pip leaves alon
 import re
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 
-from smtp_edge.base.storage.sqlite_build import has_json
 from smtp_edge.config.settings import Settings
 
 SQLITE_MIN = (3, 34)
-SQLITE_NEEDED = {
-    "the queue on disk, orders, lists and replication": (3, 24),  # ON CONFLICT
-    "second copies": (3, 25),  # window functions
-    "`find`, `report` and feedback": (3, 32),  # iif()
-}
-"""The first release of SQLite that knows the statements of each part."""
-JSON_USERS = "`find`, `report`, feedback, second copies and replication"
 PSYCOPG_MIN = (3, 2, 13)
 
 
-def warn_of_old_libraries(settings: Settings) -> Iterator[str]:
-    """Yield a warning for each library that is too old."""
+def find_sqlite_fault() -> str:
+    """Return why no node can run with this Python's SQLite, or an empty string."""
     version = sqlite3.sqlite_version_info
     if version < SQLITE_MIN:
-        broken = "; ".join(part for part, needed in SQLITE_NEEDED.items() if version < needed)
-        effect = f"these will not work: {broken}" if broken else "no fault is known, but it is not tested"
-        yield f"this Python has SQLite {_spell(version)}, and smtpmesh needs {_spell(SQLITE_MIN)}; {effect}"
-    if not has_json():
-        yield f"this Python's SQLite was built without JSON; these will not work: {JSON_USERS}"
-    if settings.queue.store:
-        yield from _warn_of_psycopg()
+        return f"this Python has SQLite {_spell(version)}, and smtpmesh needs {_spell(SQLITE_MIN)} or newer"
+    with closing(sqlite3.Connection(":memory:")) as connection:
+        try:
+            connection.execute("SELECT json_array()")
+        except sqlite3.OperationalError:  # the functions were optional before 3.38
+            return "this Python's SQLite was built without JSON, which smtpmesh needs"
+    return ""
 
 
-def _warn_of_psycopg() -> Iterator[str]:
+def warn_of_old_libraries(settings: Settings) -> Iterator[str]:
+    """Yield a warning if the queue is in PostgreSQL and psycopg is too old."""
+    if not settings.queue.store:
+        return
     try:
         import psycopg  # noqa: PLC0415
     except ImportError:  # the check of `queue.store` reports that

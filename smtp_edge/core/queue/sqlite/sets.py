@@ -9,14 +9,11 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Any
 
-from smtp_edge.base.storage.sqlite_build import has_json
 from smtp_edge.core.queue.sql.group_commit import Job
 from smtp_edge.core.queue.sql.insert import INSERT_NOTE, NewRows, insert_all
 from smtp_edge.core.queue.sql.rows import CLAIMED, Row, build_end_test, to_json
 from smtp_edge.core.queue.sql.sets import END_COLUMNS, SET_END, Done, EndSet, add_puts, count_outcomes
 
-VERSION_MIN = (3, 33)
-"""The first SQLite that has `UPDATE FROM`. With an older one, or without JSON, changes are made one by one."""
 COUNT_MIN = 2
 """The fewest outcomes in a batch for which bulk statements are faster than recording them one by one."""
 
@@ -39,8 +36,6 @@ _FIND_FINISHED = f"""SELECT json_group_array(json_array(queue_id, size_bytes, sp
 
 def apply_sets(connection: sqlite3.Connection, batch: Sequence[Job[Any]]) -> Done:
     """Apply those changes of a batch that bulk statements can handle, and return the result of each."""
-    if sqlite3.sqlite_version_info < VERSION_MIN or not has_json():
-        return {}
     rows = NewRows()
     done = add_puts(connection, batch, rows)
     if count_outcomes(batch) >= COUNT_MIN:

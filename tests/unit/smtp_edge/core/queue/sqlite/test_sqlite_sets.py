@@ -16,10 +16,8 @@ from smtp_edge.core.queue.entry import DeliveryState, Settlement, claim_fresh
 from smtp_edge.core.queue.sql.changes import Put, Settle
 from smtp_edge.core.queue.sql.group_commit import Job
 from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA
-from smtp_edge.core.queue.sqlite.sets import VERSION_MIN, apply_sets
+from smtp_edge.core.queue.sqlite.sets import apply_sets
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new, build_note
-
-pytestmark = pytest.mark.skipif(sqlite3.sqlite_version_info < VERSION_MIN, reason="this SQLite makes no sets")
 
 NEWS = [build_new(), build_new("a", "b"), build_new(addresses=("ü@example.org",)), build_new(queue_id="1234")]
 PUTS = st.tuples(
