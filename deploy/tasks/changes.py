@@ -17,6 +17,9 @@ MIRRORED_PACKAGES = ("gossip", "router", "smtp_edge")
 """The packages whose folders have a counterpart in tests/unit."""
 TEST_FOLDERS = ("tests/unit", "tests/dialogs", "tests/smoke", "tests/repository")
 """The folders that hold the quick tests."""
+ROUTING_FOLDERS = ("gossip", "router", "smtp_edge/core")
+"""The folders in which a change can break a law of routing."""
+LAWS = PurePosixPath("tests/laws/test_laws.py")
 NO_TESTS_COLLECTED = 5
 """The exit code of pytest if it has found no test to run."""
 
@@ -41,6 +44,8 @@ def test_changed(arguments: list[str]) -> int:
     )
     if code == INTERRUPTED:
         return code
+    if str(LAWS) in paths:
+        say("before you merge, also run `bench laws` and `bench scorecard`; docs/contributing.md lists further benches")
     has_passed = code in (0, NO_TESTS_COLLECTED)  # all tests of a module may need another program
     return parts.conclude([] if has_passed else ["test --changed"], began)
 
@@ -90,6 +95,8 @@ def select_tests(files: list[str]) -> list[str]:
 
 def locate_tests(file: PurePosixPath) -> list[PurePosixPath]:
     """Return the test modules and folders that belong to one file. All paths are relative to the checkout."""
+    if any(map(file.is_relative_to, ROUTING_FOLDERS)):
+        return [find_existing_folder("tests/unit" / file), LAWS]
     if file.parts[0] in MIRRORED_PACKAGES:
         return [find_existing_folder("tests/unit" / file)]
     if any(map(file.is_relative_to, SLOW_FOLDERS)):

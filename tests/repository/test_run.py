@@ -153,14 +153,18 @@ def test_the_manual_says_when_to_run_each_bench() -> None:
     assert [name for name in names if not re.search(rf"(bench |`){name}\b", pages)] == []
 
 
+LAWS = "tests/laws/test_laws.py"
+
+
 @pytest.mark.parametrize(
     ("files", "tests"),
     [
-        (["router/engine.py"], ["tests/unit/router"]),
-        (["router/choice/new.py"], ["tests/unit/router"]),
-        (["router/limits/quota.py"], ["tests/unit/router/limits"]),
-        (["router/limits/quota.py", "router/engine.py"], ["tests/unit/router"]),
-        (["smtp_edge/cli/mail/send.py", "gossip/new.py"], ["tests/unit/gossip", "tests/unit/smtp_edge/cli/mail"]),
+        (["router/engine.py"], [LAWS, "tests/unit/router"]),
+        (["router/choice/new.py"], [LAWS, "tests/unit/router"]),
+        (["router/limits/quota.py"], [LAWS, "tests/unit/router/limits"]),
+        (["router/limits/quota.py", "router/engine.py"], [LAWS, "tests/unit/router"]),
+        (["smtp_edge/core/hooks.py"], [LAWS, "tests/unit/smtp_edge/core"]),
+        (["smtp_edge/cli/mail/send.py", "gossip/new.py"], [LAWS, "tests/unit/gossip", "tests/unit/smtp_edge/cli/mail"]),
         (["smtp_edge/tools/web/static/views/nodes.js"], ["tests/unit/smtp_edge/tools/web"]),
         (["tests/unit/router/test_engine.py"], ["tests/unit/router/test_engine.py"]),
         (["tests/unit/router/__init__.py"], ["tests/unit/router"]),
