@@ -17,7 +17,7 @@ def keeps_route(classifier: Classifier, same_routes: bool, claim: Claim) -> bool
     `same_routes` says whether that node has the routes of this one. If not, it is trusted with the mail of routes for
     whole domains, but not with that of routes which depend on sender, user or recipient.
     """
-    entry = replace(claim.entry, user="")
+    entry = replace(claim.entry, written_by=replace(claim.entry.written_by, user=""))
     route = split_class_id(claim.delivery.class_id)[0]
     parts = classifier.regroup(replace(claim, entry=entry)).groups
     if any(split_class_id(part.class_id)[0] != route for part in parts):

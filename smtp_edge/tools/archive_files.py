@@ -15,6 +15,8 @@ from itertools import takewhile
 from pathlib import Path
 
 from smtp_edge.base.smtp.message_id import find_message_id
+from smtp_edge.base.smtp.origin_field import split_origin
+from smtp_edge.envelope import Origin
 
 WRITTEN_BEFORE_MAX = timedelta(minutes=10)
 """How long before its acceptance a message may have been archived. Clients wait no longer (RFC 5321 4.5.3.2.6)."""
@@ -36,7 +38,13 @@ class ArchivedEnvelope:
 
 
 def split_envelope(content: bytes) -> tuple[ArchivedEnvelope | None, bytes]:
-    """Return the envelope with which a file begins, if it has one, and the message without any X-Envelope-To field."""
+    """Return the envelope with which a file begins, if it has one, and the message as it may be sent."""
+    envelope, _, message = split_file(content)
+    return envelope, message
+
+
+def split_file(content: bytes) -> tuple[ArchivedEnvelope | None, Origin | None, bytes]:
+    """Return the envelope and the origin that a file records, and the message without their fields."""
     content = content.removeprefix(_BYTE_ORDER_MARK)
     if _RECIPIENT_FIELD.search(_split_header(content.lstrip())[0]):
         content = content.lstrip()  # an empty first line would turn the fields into text
@@ -45,8 +53,9 @@ def split_envelope(content: bytes) -> tuple[ArchivedEnvelope | None, bytes]:
         recipients = tuple(_decode(line.partition(b":")[2].strip()) for line in found["recipients"].splitlines())
         envelope = ArchivedEnvelope(_decode(found["sender"]), recipients)
         content = content[found.end() :]
+    origin, content = split_origin(content)
     header, rest = _split_header(content)
-    return envelope, _RECIPIENT_FIELD.sub(b"", header) + rest
+    return envelope, origin, _RECIPIENT_FIELD.sub(b"", header) + rest
 
 
 class ArchiveFolder:

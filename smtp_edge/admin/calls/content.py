@@ -6,9 +6,9 @@ from smtp_edge.admin.calls.handler import DATA_LOSS, NOT_FOUND, shows_mail
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.base.runtime.content_threads import run_in_disk_thread
 from smtp_edge.base.smtp.dot_stuffing import unstuff_piece
+from smtp_edge.base.smtp.origin_field import record_origin
 from smtp_edge.base.smtp.stranger_mark import MARK
 from smtp_edge.base.storage.spool import MailDataLost, open_view
-from smtp_edge.core.dispatch.originator import has_strangers_content
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.envelope import MailData
 from smtp_edge.node.node import Node
@@ -37,8 +37,9 @@ async def read_message(node: Node, request: pb.ReadMessageRequest, by: str) -> p
         piece = await run_in_disk_thread(_read_piece, entry.data, start, end)
     except MailDataLost as error:
         raise CallError(f"{entry.queue_id}: {error}", DATA_LOSS) from error
-    mark = MARK if has_strangers_content(entry) else b""
-    content = piece if start else mark + entry.received_field + piece
+    origin = entry.written_by
+    mark = MARK if origin.stranger_wrote_from or origin.stranger_chose_sender else b""
+    content = piece if start else record_origin(origin, entry.envelope.sender) + mark + entry.received_field + piece
     return pb.ReadMessageResponse(content=content, next_position=end if end < size_bytes else 0)
 
 

@@ -32,7 +32,7 @@ from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.config.provider_demands import list_demanded_providers
 from smtp_edge.config.routes import lets_clients_relay
-from smtp_edge.core.dispatch.route_selectors import RouteSelectors
+from smtp_edge.core.queue.route_selectors import RouteSelectors
 from smtp_edge.envelope import Recipient
 from smtp_edge.node.facts import list_direct_failures
 from smtp_edge.node.node import Node

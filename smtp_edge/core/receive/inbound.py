@@ -27,6 +27,7 @@ from smtp_edge.auth.backends import start_authenticators, stop_authenticators
 from smtp_edge.config.routes import limit_sizes
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.settings import Settings
+from smtp_edge.core.queue.route_selectors import RouteSelectors
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listen_address import ListenerError, parse_listen_address
 from smtp_edge.core.receive.listeners.listener import (
@@ -130,6 +131,7 @@ class Inbound:
             auth_timeouts={section.name: section.timeout_s for section in settings.auth},
             memory=self._memory,
             sinks=sinks,
+            select_routes=RouteSelectors(table.rules).select,
             reuse_port=settings.node.workers > 1,
             on_refusal=self._on_refusal,
             own_refusals=self._own_refusals,

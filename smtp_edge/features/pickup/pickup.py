@@ -220,7 +220,8 @@ class Pickup:
     async def _offer(self, message: ReceivedMessage) -> Reply:
         """Ask the sinks about a message and queue it. Recipients without a route are bounced."""
         acceptor = self._acceptor
-        hooks = SessionHooks(self._context.configuration.sinks)
+        configuration = self._context.configuration
+        hooks = SessionHooks(configuration.sinks, configuration.selectors.select)
         try:
             screened = await hooks.data(message, acceptor.spool) if hooks.concerns(message) else message
         except Goodbye as goodbye:

@@ -11,7 +11,7 @@ import structlog
 from smtp_edge.base.runtime.task_variables import setting
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import SENDMAIL
-from smtp_edge.envelope import Client, Envelope, MailData
+from smtp_edge.envelope import NO_ORIGIN, Client, Envelope, MailData, Origin
 from smtp_edge.sinks.engine.chain import TEMPFAIL, SinkChain, SinkFailure, SinkOutage
 from smtp_edge.sinks.engine.ignored_edits import check_originate, check_own_data
 from smtp_edge.sinks.engine.rules import MessageFacts
@@ -38,14 +38,11 @@ async def edit_originated(
     content: Content,
     fields: tuple[Field, ...],
     begin_file: Callable[[], SpoolWriter] | None,
-    *,
-    stranger: bool = False,
 ) -> MailData:
     """Call the `originate` sinks on a message that this node has created, and return its edited mail data.
 
     The message is `content` with the header `fields`. A result in a spool file is always a new file from `begin_file`,
-    which may be None if `content` is in memory. `stranger` becomes `Message.stranger`. Raises SinkFailure, StoreError
-    or MailDataLost.
+    which may be None if `content` is in memory. Raises SinkFailure, StoreError or MailDataLost.
     """
 
     def facts() -> MessageFacts:
@@ -54,7 +51,7 @@ async def edit_originated(
     editing = Editing(Scratch(begin_file), only_conversion=True)
     try:
         for binding, _ in chain.matching("originate", facts):
-            message = Message(Client(""), envelope, content, fields, editing, stranger=stranger)
+            message = Message(Client(""), envelope, content, fields, editing)
             await binding.ask("originate", binding.sink.originate(message), ())
             check_originate(binding, message)
             fields = message.fields
@@ -67,7 +64,7 @@ async def edit_originated(
 
 
 async def edit_own(
-    chain: SinkChain, envelope: Envelope, data: MailData, *, is_report: bool = False, stranger: bool = False
+    chain: SinkChain, envelope: Envelope, data: MailData, *, is_report: bool = False, origin: Origin = NO_ORIGIN
 ) -> tuple[Envelope, MailData]:
     """Pass a new message in memory to the `data` sinks that take own mail, and then to the `originate` sinks.
 
@@ -83,7 +80,7 @@ async def edit_own(
         recipients = binding.rule.select(facts)
         if recipients is None:
             continue
-        message = Message(OWN_CLIENT, narrowed(envelope, recipients), content, fields, stranger=stranger)
+        message = Message(OWN_CLIENT, narrowed(envelope, recipients).with_origin(origin), content, fields)
         try:
             await binding.ask("data", binding.sink.data(message), object)
         except SinkFailure as failure:
@@ -100,7 +97,7 @@ async def edit_own(
             )
             check_own_data(binding, message, is_envelope_taken=envelope == edited)
     try:
-        return envelope, await edit_originated(chain, envelope, content, fields, None, stranger=stranger)
+        return envelope, await edit_originated(chain, envelope.with_origin(origin), content, fields, None)
     except SinkFailure as failure:
         if _stops_message(failure, is_report):
             raise

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from smtp_edge.base.smtp.dot_stuffing import Unstuff
-from smtp_edge.envelope import Envelope, Recipient
+from smtp_edge.envelope import Envelope, Origin, Recipient
 from smtp_edge.sinks.message.message import Content, Headers
 
 
@@ -29,6 +29,11 @@ class Delivery:
     """The Received header that this node adds, in dot-stuffed form."""
     _sources: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False)
     """The addresses of the client that have led to each recipient, if sinks have changed any."""
+
+    @property
+    def origin(self) -> Origin:
+        """Who has written the message."""
+        return self.envelope.origin
 
     @property
     def size_bytes(self) -> int:

@@ -83,4 +83,5 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints, now: float)
         overdue=now - waiting.since > OVERDUE_S or waiting.throttles > 1,
         age_s=max(0.0, now - waiting.accepted_at),
         is_rest=waiting.is_rest,
+        origin=entry.written_by,
     )

@@ -135,7 +135,7 @@ def _describe(claim: Claim, content: Content) -> Delivery:
     return Delivery(
         entry.queue_id,
         entry.origin or entry.queue_id,
-        narrowed(entry.envelope, delivery.recipients),
+        narrowed(entry.envelope, delivery.recipients).with_origin(entry.written_by),
         entry.received_at,
         delivery.attempts,
         entry.submitter.partition(" ")[0] if entry.client.startswith(EXPANSION) else entry.client,

@@ -15,7 +15,8 @@ def describe_settlement(waiting: WaitingDelivery, settlement: Settlement) -> lis
     recipients = settlement.recipients or waiting.claim.delivery.recipients
     fates = settlement.fates or (RecipientOutcome(settlement.state, settlement.reply, recipients),)
     common = settlement.queue_id, entry.origin, entry.envelope.sender, settlement.hop
-    return [DeliveryOutcome(*common, fate.state.value, fate.reply, fate.recipients) for fate in fates]
+    origin = entry.written_by
+    return [DeliveryOutcome(*common, fate.state.value, fate.reply, fate.recipients, origin=origin) for fate in fates]
 
 
 def describe_unsettled(attempt: Attempt, *, goes_on: bool) -> list[DeliveryOutcome]:
@@ -31,5 +32,6 @@ def describe_unsettled(attempt: Attempt, *, goes_on: bool) -> list[DeliveryOutco
         groups.setdefault((state, words), []).append(recipient)
     common = entry.queue_id, entry.origin, entry.envelope.sender, attempt.hop.id
     return [
-        DeliveryOutcome(*common, state.value, words, tuple(group), goes_on) for (state, words), group in groups.items()
+        DeliveryOutcome(*common, state.value, words, tuple(group), goes_on, entry.written_by)
+        for (state, words), group in groups.items()
     ]

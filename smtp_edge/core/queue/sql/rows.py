@@ -22,9 +22,9 @@ import msgspec
 from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.message_id import find_message_id
-from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry
+from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry, imply_origin
 from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Original, Recipient
+from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Origin, Original, Recipient
 
 SCHEMA_VERSION = 2
 PAGE_BYTES = 8192
@@ -256,6 +256,8 @@ class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     original: Original | None = None
     generation: int = 0
     is_unedited: bool = False
+    written_by: Origin | None = None
+    """The origin, unless the fields above imply it."""
 
 
 class _StoredDocument(_Document):
@@ -280,6 +282,8 @@ _RECIPIENTS = msgspec.json.Decoder(_Packed)
 def encode_entry(entry: QueueEntry) -> str:
     """Encode the JSON document of an entry."""
     envelope = entry.envelope
+    origin = entry.written_by
+    implied = imply_origin(envelope.sender, entry.first_client or f" {entry.user}", entry.stranger, origin.selected)
     return to_json(
         _Document(
             envelope.sender,
@@ -296,13 +300,14 @@ def encode_entry(entry: QueueEntry) -> str:
             entry.client,
             entry.user,
             entry.stranger,
-            entry.selected,
+            origin.selected,
             find_message_id(entry.received_field + entry.data.header),
             entry.subject,
             entry.first_client,
             entry.original,
             entry.generation,
             entry.is_unedited,
+            None if origin == implied else origin,
         )
     )
 
@@ -361,9 +366,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             origin=origin,
             received_field=fields.received_field.encode("latin-1"),
             client=fields.client,
-            user=fields.user,
-            stranger=fields.stranger,
-            selected=fields.selected,
+            written_by=fields.written_by or _imply_origin(fields),
             first_client=fields.first_client,
             has_events=has_events,
             original=fields.original,
@@ -372,6 +375,13 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error
+
+
+def _imply_origin(fields: _Document) -> Origin:
+    """Return the origin of a document that states none."""
+    if fields.client.endswith(" for a stranger"):  # so 0.13.0 and earlier marked a stranger's text in a sink's mail
+        return Origin(fields.sender, stranger=True, stranger_wrote_from=True)
+    return imply_origin(fields.sender, fields.first_client or f" {fields.user}", fields.stranger, fields.selected)
 
 
 def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: FindFile) -> MailData:

@@ -37,6 +37,7 @@ from smtp_edge.core.receive.session.auth import PasswordCheck
 from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.core.receive.session.options import Acceptor, OnRefusal, SessionOptions
 from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.session_hooks import SelectRoutes, select_nothing
 
 AUTH_TIMEOUT_S = 10.0
 LEGACY_CIPHERS = "DEFAULT:@SECLEVEL=0"
@@ -76,6 +77,7 @@ class SharedListenerOptions:
     auth_timeouts: Mapping[str, float] = field(default_factory=dict)
     memory: ReceiveMemory = field(default_factory=lambda: ReceiveMemory(256 * 1024 * 1024))
     sinks: SinkChain | None = None
+    select_routes: SelectRoutes = select_nothing
     reuse_port: bool = False
     """Whether to set SO_REUSEPORT, so that other worker processes can listen on the same addresses."""
     on_refusal: OnRefusal = lambda _refused: None
@@ -150,6 +152,7 @@ class Listener(ListenerSocket):
             completion=Completion.from_settings(settings, shared.hostname),
             legacy_networks=Networks(settings.legacy_networks),
             sinks=shared.sinks,
+            select_routes=shared.select_routes,
             check_rate=self.check_rate,
             on_refusal=shared.on_refusal,
             own_refusals=shared.own_refusals,

@@ -23,6 +23,7 @@ from smtp_edge.core.receive.session.completion import Completion
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient, RefusedMail
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.session_hooks import SelectRoutes, select_nothing
 
 
 class Acceptor(Protocol):
@@ -93,6 +94,7 @@ class SessionOptions:
 
     In sessions with other nodes of the cluster, they can only add commands.
     """
+    select_routes: SelectRoutes = select_nothing
     check_rate: Callable[[ClientEvent, str], Reply | None] = lambda _event, _address: None
     """Counts an event of a client, and returns the refusal if there were too many within a minute."""
     on_refusal: OnRefusal = lambda _refused: None

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_message
 from smtp_edge.base.smtp.header_encoding import CannotConvert
+from smtp_edge.base.smtp.origin_field import split_origin
 from smtp_edge.features.builtin_sinks.lists.posts import SUBJECT_MAX, find_author
 from smtp_edge.features.builtin_sinks.lists.requests import TEXT_BYTES_MAX
 from smtp_edge.sinks.api import Headers
@@ -36,7 +37,7 @@ def read_held_copy(path: Path) -> HeldCopy:
     """Build the copy of the post in a file. This blocks. Raises OSError."""
     if path.stat().st_size <= WHOLE_BYTES_MAX:
         with suppress(CannotConvert):
-            content = convert_message(path.read_bytes(), SEVEN_BIT).content
+            content = convert_message(split_origin(path.read_bytes())[1], SEVEN_BIT).content
             if len(content) <= WHOLE_BYTES_MAX:
                 return HeldCopy(content, is_whole=True)
     with path.open("rb") as file:

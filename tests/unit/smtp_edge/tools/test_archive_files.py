@@ -8,18 +8,28 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.cli.mail.find_archived import _list_delivered
+from smtp_edge.envelope import Origin
 from smtp_edge.features.builtin_sinks.archive import envelope_fields
-from smtp_edge.tools.archive_files import ArchivedEnvelope, ArchiveFolder, split_envelope
+from smtp_edge.tools.archive_files import ArchivedEnvelope, ArchiveFolder, split_envelope, split_file
 lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 ADDRESSES = st.text("aü'+- >:", min_size=1).map('"{}"@a.test'.format)
 MESSAGE = b"Return-Path: <own@a.test>\r\nSubject: a\r\n\r\nX-Envelope-To: text@a.test\r\n"
 
 
+@given(st.builds(Origin, ADDRESSES, ADDRESSES, st.tuples(st.text("a,= %", min_size=1)), st.booleans()))
+def test_the_origin_is_read_as_it_was_written_and_is_no_part_of_the_message(origin):
+    envelope = SimpleNamespace(sender="", recipients=[SimpleNamespace(address="a@b.test")])
+    content = envelope_fields(SimpleNamespace(envelope=envelope, stranger=False, origin=origin)) + MESSAGE
+    assert split_file(content)[1:] == (origin, MESSAGE)
+
+
 @given(ADDRESSES | st.just(""), st.lists(ADDRESSES, min_size=1))
 def test_the_envelope_is_read_as_the_sink_has_written_it(sender, recipients):
     envelope = SimpleNamespace(sender=sender, recipients=[SimpleNamespace(address=to) for to in recipients])
-    content = envelope_fields(SimpleNamespace(envelope=envelope, stranger=False)) + MESSAGE
+    content = (
+        envelope_fields(SimpleNamespace(envelope=envelope, stranger=False, origin=Origin(envelope.sender))) + MESSAGE
+    )
     assert split_envelope(content) == (ArchivedEnvelope(sender, tuple(recipients)), MESSAGE)
 
 

@@ -8,7 +8,7 @@ from router.policy import RouteTable, Submission
 from smtp_edge.config.checks.routes import find_problems, find_warnings
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
-from smtp_edge.core.dispatch.route_selectors import RouteSelectors
+from smtp_edge.core.queue.route_selectors import RouteSelectors
 from smtp_edge.core.send.connection.addresses import compute_floor
 from smtp_edge.core.send.tls.policy import Level
 from tests.unit.smtp_edge.config.checks.route_settings import HOSTS, load

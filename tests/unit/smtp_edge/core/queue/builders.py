@@ -25,7 +25,7 @@ from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.sql.rows import BODY_COLUMNS, decode_body
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import BY_OPERATOR, NO_WAIT, Hold, Holder, RefusalNote, Wait
-from smtp_edge.envelope import Envelope, MailData, Original, Recipient
+from smtp_edge.envelope import Envelope, MailData, Origin, Original, Recipient
 
 AT = datetime(2026, 3, 1, 12, 0, tzinfo=UTC)
 HEADER = b"Subject: hello\r\nFrom: a@sender.example\r\n\r\n"
@@ -74,7 +74,7 @@ def build_new(
         origin=f"node-x/{queue_id}",
         received_field=b"Received: from \xfcber by here\r\n",
         client="192.0.2.1 mail.sender.example",
-        user="sue",
+        written_by=Origin("a@sender.example", "sue"),
     )
     deliveries = tuple(
         QueuedDelivery(

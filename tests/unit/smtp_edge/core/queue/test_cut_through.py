@@ -22,7 +22,7 @@ from smtp_edge.core.queue.sql import history as sql_history
 from smtp_edge.core.queue.sql import insert as sql_insert
 from smtp_edge.core.queue.sql.rows import ROWS_TOGETHER
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.envelope import MailData
+from smtp_edge.envelope import MailData, Origin
 from tests.sqlite_files import connect_sqlite
 from tests.unit.smtp_edge.core.queue.builders import (
     AT,
@@ -388,7 +388,7 @@ async def test_a_slow_domain_pauses_all_direct_delivery_except_for_strangers(
 ) -> None:
     def build_for(class_id: str) -> NewEntry:
         new = build_new(class_id)
-        return replace(new, entry=replace(new.entry, stranger=stranger))
+        return replace(new, entry=replace(new.entry, written_by=Origin.of_client("", "", stranger)))
 
     monkeypatch.setattr(cut_through, "PASS_S", 0.001)
     monkeypatch.setattr(cut_through, "STRANGER_S", 0.002)

@@ -15,7 +15,7 @@ from smtp_edge.base.smtp.address import encode_utf8_address
 from smtp_edge.core.dispatch.dsn import build_dsn, complete_bounce
 from smtp_edge.core.dispatch.dsn.text import decode_xtext
 from smtp_edge.core.queue.entry import DeliveryState, NewEntry, RecipientAction
-from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Recipient
+from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Origin, Recipient
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.dispatch.dsn.reports import (
     AT,
@@ -234,7 +234,7 @@ def test_ret_full_returns_the_message_as_it_was() -> None:
 def test_only_the_header_comes_back_if_asked_or_to_a_stranger_or_of_large_mail(ret, stranger, size_bytes) -> None:
     data = MailData(size_bytes, HEADER + BODY, header=HEADER)
     envelope = Envelope("anna@sender.example", (BERT,), ret=ret)
-    new = report(build_entry(envelope=envelope, data=data, stranger=stranger))
+    new = report(build_entry(envelope=envelope, data=data, written_by=Origin.of_client("", "", stranger)))
     assert parts(new)[2].get_content_type() == "text/rfc822-headers"
     assert new is not None
     assert BODY not in (new.entry.data.inline or b"")
@@ -256,7 +256,9 @@ def test_header_cut_off_in_a_line_ends_with_a_whole_one() -> None:
 
 def test_a_header_beyond_ascii_comes_back_encoded() -> None:
     header = b"Subject: gr\xfc\xdfe\r\n\r\n"
-    new = report(build_entry(data=MailData(len(header), header, header=header), stranger=True))
+    new = report(
+        build_entry(data=MailData(len(header), header, header=header), written_by=Origin.of_client("", "", True))
+    )
     assert new is not None
     assert new.entry.envelope.body_type is BodyType.SEVEN_BIT
     assert not new.entry.envelope.smtputf8

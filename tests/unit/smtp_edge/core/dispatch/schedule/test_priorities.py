@@ -14,11 +14,11 @@ from smtp_edge.config.routes import build_exits, build_table
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.types import parse_header_condition
 from smtp_edge.core.dispatch.originator import Originator
-from smtp_edge.core.dispatch.route_selectors import RouteSelectors
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, QueuedDelivery
+from smtp_edge.core.queue.route_selectors import RouteSelectors
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
-from smtp_edge.envelope import Client, ReceivedMessage, Recipient, Transfer
+from smtp_edge.envelope import Client, Origin, ReceivedMessage, Recipient, Transfer
 from smtp_edge.features.builtin_sinks.header_checks import HeaderChecks
 from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.mesh_router import build_query
@@ -100,7 +100,9 @@ async def test_the_header_of_a_stranger_selects_no_route_for_the_copies_of_a_lis
         (claim,) = await bench.store.list()
         post = claim.entry
         envelope = replace(post.envelope, sender="talk-bounces@lists.example.org")
-        copies = Originator(bench.context).follow(claim, envelope, post.data, AT, post.as_given)
+        copies = Originator(bench.context).follow(
+            claim, envelope, post.data, AT, post.as_given, post.written_by.for_answer()
+        )
     assert [delivery.class_id for delivery in copies.deliveries] == [route]
 
 
@@ -123,7 +125,7 @@ def test_a_route_with_listener_and_header_needs_both() -> None:
 def test_direct_routes_give_mail_for_one_domain_different_priorities() -> None:
     table = RouteTable([replace(URGENT, via=("mx",)), replace(DEFAULT, via=("mx",))])
     new = build_new("mx:example.org")
-    claim = Claim(replace(new.entry, selected=("urgent",)), new.deliveries[0], 0)
+    claim = Claim(replace(new.entry, written_by=Origin(selected=("urgent",))), new.deliveries[0], 0)
     (part,) = Classifier(table, "relay.test").plan(claim).groups
     assert (part.class_id, part.priority) == ("mx:example.org", HIGH)
     assert Classifier(table, "relay.test").plan(replace(claim, entry=new.entry)) is None

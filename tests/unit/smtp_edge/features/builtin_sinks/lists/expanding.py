@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
-from smtp_edge.envelope import Envelope, MailData, Recipient, own_sender
+from smtp_edge.envelope import Envelope, MailData, Origin, Recipient, own_sender
 from smtp_edge.sinks.api import Expansion, Mail, Message, Reject, Sink, TempFail
 from smtp_edge.sinks.message.fields import split_header
 from smtp_edge.sinks.message.message import Content, Headers
@@ -61,7 +61,8 @@ async def make_message(
     end = stuffed.find(b"\r\n\r\n") + 4
     header = stuffed[:end] if end > 3 else stuffed
     data = await Content.load(MailData(len(stuffed), inline=stuffed, header=header))
-    return Message(CLIENT, Envelope(sender, (recipient,)), data, data.header.fields, key=key, stranger=stranger)
+    envelope = Envelope(sender, (recipient,)).with_origin(Origin.of_client(sender, "", stranger))
+    return Message(CLIENT, envelope, data, data.header.fields, key=key)
 
 
 async def read(message: Message) -> bytes:

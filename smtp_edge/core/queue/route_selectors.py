@@ -21,7 +21,7 @@ class RouteSelectors:
         self._rules = [(rule, _compile(rule.headers)) for rule in rules if rule.listeners or rule.headers]
         self._reads_header = any(fields for _, fields in self._rules)
 
-    def select(self, listener: str, header: bytes = b"", *, stranger: bool = False) -> tuple[str, ...]:
+    def select(self, listener: str, header: bytes = b"", stranger: bool = False) -> tuple[str, ...]:
         """Return the names of the routes whose conditions on listener and header hold for a message.
 
         `header` is the stored header, with the fields that sinks have removed. Before it has arrived, routes with
