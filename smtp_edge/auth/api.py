@@ -20,6 +20,8 @@
 One instance serves all listeners that name it. It runs on the event loop, so blocking calls belong in a thread. The
 client gets 235 for a right password, 535 for a wrong one, and 454 if it cannot be checked now.
 
+The login of an open session is verified again from time to time, and a refusal then ends the session.
+
 Every reload creates new instances, so that files are read again. The previous one is stopped when the last session that
 uses it has ended.
 """
@@ -61,3 +63,11 @@ class Authenticator(FileOwner):
         Raise AuthUnavailable if the password cannot be checked now.
         """
         raise NotImplementedError
+
+    def still_admits(self, user: str, password: str, client: Client) -> bool | None:
+        """Return True if a login that `verify` has accepted is known to hold, or False to have it verified again now.
+
+        This is called before each message of an open session, and must not block. With None, the backend cannot tell,
+        and the login is verified again after ten minutes.
+        """
+        return None

@@ -57,17 +57,20 @@ LOGIN_KEPT_S = 60.0
 
 
 class RememberedLogin:
-    """Remembers a connection's last right password for `LOGIN_KEPT_S`, since checking a hash takes some 50 ms."""
+    """Remembers a connection's last right password for `LOGIN_KEPT_S`, unless it is known to have changed."""
 
     def __init__(self, login: Login) -> None:
         self._login = login
+        self.still_admits = login.still_admits
+        self.check_again = login.check_again
         self._given = b""
         self._until = 0.0
 
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
         given = f"{user}:{password}".encode()
-        if time.monotonic() >= self._until or not hmac.compare_digest(given, self._given):
+        is_remembered = time.monotonic() < self._until and hmac.compare_digest(given, self._given)
+        if not is_remembered or self.still_admits(user, password, client) is False:
             self._result = await self._login.check(user, password, client)
             reply, _ = self._result
             self._given = given

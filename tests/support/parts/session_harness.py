@@ -256,7 +256,8 @@ class SessionOrdeal:
         Spool.open_count = 0
         self.acceptor, self._registry = _Acceptor(flags), _Registry()
         self._transport = Transport(bool(flags & TLS))
-        self.session = SmtpSession(build_options(flags), self.acceptor, self._registry, loop=loop)
+        self._registry.session_options = options = build_options(flags)
+        self.session = SmtpSession(options, self.acceptor, self._registry, loop=loop)
         self._transport.session = self.session
         self._heard = 0
         asyncio.set_event_loop(loop)

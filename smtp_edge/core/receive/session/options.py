@@ -56,6 +56,12 @@ class Login(Protocol):
     async def check(self, user: str, password: str, client: Client) -> tuple[Reply, str]:
         """Check a password. Return the reply (235, 535 or 454), and with 235 the user's name."""
 
+    def still_admits(self, user: str, password: str, client: Client) -> bool | None:
+        """Return whether a login that has succeeded is known to hold, or None if only a server could tell."""
+
+    async def check_again(self, user: str, password: str, client: Client) -> bool | None:
+        """Return whether a login that has succeeded still does, or None if it cannot be checked now."""
+
 
 OnRefusal = Callable[[RefusedMail], None]
 
