@@ -3,8 +3,8 @@
 The file is a small JSON document in data_dir, and is replaced as a whole. If it cannot be read, the node does not
 start: a node that forgot its drain would accept mail while its operator switches it off.
 
-The keys `hosts` and `pins` have what is in force. The key `facts` has the orders from which that follows. Files from
-before 0.6.0 lack it.
+The keys `hosts` and `pins` have what is in force. The key `facts` has the whole book of orders, stops of senders
+included, so that a damaged journal loses none. Files from before 0.6.0 lack it.
 """
 
 import json

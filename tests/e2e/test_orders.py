@@ -1,4 +1,4 @@
-"""Standing orders in real relays: with an absent node, and in PostgreSQL."""
+"""Standing orders in real relays: with an absent node, beside the last release, and in PostgreSQL."""
 
 import shutil
 from pathlib import Path
@@ -8,7 +8,8 @@ import pytest
 from smtp_edge.testing.cluster import Relay
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.support.processes.one_relay import send
-from tests.support.processes.operator_commands import ask, edit, smtpmesh, stop
+from tests.support.processes.operator_commands import ask, edit, list_deliveries, smtpmesh, stop
+from tests.support.processes.releases import RELEASES, from_release, unpack_release
 from tests.support.processes.scene import admin_calls, wait_empty, wait_members, wait_until
 from tests.support.servers.keeper import Keeper
 from tests.support.servers.postgresql import postgresql
@@ -132,3 +133,42 @@ def test_orders_quotas_and_history_survive_the_loss_of_all_data_folders(folder: 
                 )
 
             wait_until(is_found, 60, "the survivor has the history, and reports no gap")
+
+
+def test_stops_pass_between_this_release_and_the_last_and_outlast_a_rollback(folder: Path) -> None:
+    if (release := unpack_release(RELEASES[-1])) is None:
+        pytest.skip("this checkout does not have the last release")
+    with Keeper() as keeper, Cluster(folder, relays="AB", hosts=(), external={"main": keeper.port}) as cluster:
+        new, old = cluster.relays.values()
+        allow_changes(cluster)
+        old.server.command = from_release(release, old.server.command)
+        cluster.start()
+        calls = admin_calls(cluster)
+        wait_members(cluster, calls)
+
+        def list_stopped(relay: Relay) -> list[str]:
+            return sorted(item.name for item in calls.call(relay.name, "ListSenders").stops)
+
+        def start_empty(relay: Relay) -> None:
+            stop(relay)
+            for path in [*relay.folder.rglob("orders.*"), *relay.folder.rglob("stopped-senders.json")]:
+                path.unlink()
+            start(cluster, relay)
+
+        order(new, "sender", "stop", "user:ann")
+        assert list_stopped(old) == ["user:ann"]
+        order(old, "sender", "stop", "user:bob")
+        assert list_stopped(new) == ["user:ann", "user:bob"]
+        for relay in (new, old):
+            start_empty(relay)
+            assert list_stopped(relay) == ["user:ann", "user:bob"]
+
+        stop(old)
+        order(new, "sender", "resume", "user:ann")
+        order(new, "sender", "stop", "sender:eve@demo.test")
+        stop(new)
+        new.server.command = from_release(release, new.server.command)
+        start(cluster, new)
+        assert list_stopped(new) == ["sender:eve@demo.test", "user:bob"]
+        assert send(new, MAIL, sender="eve@demo.test")[0] == 250
+        assert [item["state"] for item in list_deliveries(new, "--local")] == ["held"]

@@ -24,21 +24,25 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#smtpmesh/feedback/v1/feedback.proto\x12\x14smtpmesh.feedback.v1\"2\n\x10ListFactsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0f\n\x07\x61t_once\x18\x02 \x01(\x08\"}\n\x11ListFactsResponse\x12)\n\x05\x66\x61\x63ts\x18\x01 \x03(\x0b\x32\x1a.smtpmesh.feedback.v1.Fact\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x17\n\x0fhas_all_entries\x18\x03 \x01(\x08\x12\x12\n\nnow_unix_s\x18\x04 \x01(\x01\"X\n\x04\x46\x61\x63t\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x01\x12\x16\n\x0e\x65xpires_unix_s\x18\x04 \x01(\x01\x12\x0c\n\x04\x62ody\x18\x05 \x01(\t2h\n\x08\x46\x65\x65\x64\x62\x61\x63k\x12\\\n\tListFacts\x12&.smtpmesh.feedback.v1.ListFactsRequest\x1a\'.smtpmesh.feedback.v1.ListFactsResponse2f\n\x06Orders\x12\\\n\tListFacts\x12&.smtpmesh.feedback.v1.ListFactsRequest\x1a\'.smtpmesh.feedback.v1.ListFactsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#smtpmesh/feedback/v1/feedback.proto\x12\x14smtpmesh.feedback.v1\"\x10\n\x0eGetBookRequest\"\x1d\n\x07Receipt\x12\x12\n\nis_refused\x18\x01 \x01(\x08\"2\n\x10ListFactsRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12\x0f\n\x07\x61t_once\x18\x02 \x01(\x08\"}\n\x11ListFactsResponse\x12)\n\x05\x66\x61\x63ts\x18\x01 \x03(\x0b\x32\x1a.smtpmesh.feedback.v1.Fact\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x17\n\x0fhas_all_entries\x18\x03 \x01(\x08\x12\x12\n\nnow_unix_s\x18\x04 \x01(\x01\"X\n\x04\x46\x61\x63t\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x01\x12\x16\n\x0e\x65xpires_unix_s\x18\x04 \x01(\x01\x12\x0c\n\x04\x62ody\x18\x05 \x01(\t2h\n\x08\x46\x65\x65\x64\x62\x61\x63k\x12\\\n\tListFacts\x12&.smtpmesh.feedback.v1.ListFactsRequest\x1a\'.smtpmesh.feedback.v1.ListFactsResponse2\x90\x02\n\x06Orders\x12\\\n\tListFacts\x12&.smtpmesh.feedback.v1.ListFactsRequest\x1a\'.smtpmesh.feedback.v1.ListFactsResponse\x12X\n\x07GetBook\x12$.smtpmesh.feedback.v1.GetBookRequest\x1a\'.smtpmesh.feedback.v1.ListFactsResponse\x12N\n\x04Push\x12\'.smtpmesh.feedback.v1.ListFactsResponse\x1a\x1d.smtpmesh.feedback.v1.Receiptb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'smtpmesh.feedback.v1.feedback_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_LISTFACTSREQUEST']._serialized_start=61
-  _globals['_LISTFACTSREQUEST']._serialized_end=111
-  _globals['_LISTFACTSRESPONSE']._serialized_start=113
-  _globals['_LISTFACTSRESPONSE']._serialized_end=238
-  _globals['_FACT']._serialized_start=240
-  _globals['_FACT']._serialized_end=328
-  _globals['_FEEDBACK']._serialized_start=330
-  _globals['_FEEDBACK']._serialized_end=434
-  _globals['_ORDERS']._serialized_start=436
-  _globals['_ORDERS']._serialized_end=538
+  _globals['_GETBOOKREQUEST']._serialized_start=61
+  _globals['_GETBOOKREQUEST']._serialized_end=77
+  _globals['_RECEIPT']._serialized_start=79
+  _globals['_RECEIPT']._serialized_end=108
+  _globals['_LISTFACTSREQUEST']._serialized_start=110
+  _globals['_LISTFACTSREQUEST']._serialized_end=160
+  _globals['_LISTFACTSRESPONSE']._serialized_start=162
+  _globals['_LISTFACTSRESPONSE']._serialized_end=287
+  _globals['_FACT']._serialized_start=289
+  _globals['_FACT']._serialized_end=377
+  _globals['_FEEDBACK']._serialized_start=379
+  _globals['_FEEDBACK']._serialized_end=483
+  _globals['_ORDERS']._serialized_start=486
+  _globals['_ORDERS']._serialized_end=758
 # @@protoc_insertion_point(module_scope)

@@ -114,6 +114,16 @@ class OrdersStub:
                 request_serializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsRequest.SerializeToString,
                 response_deserializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.FromString,
                 _registered_method=True)
+        self.GetBook = channel.unary_unary(
+                '/smtpmesh.feedback.v1.Orders/GetBook',
+                request_serializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.GetBookRequest.SerializeToString,
+                response_deserializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.FromString,
+                _registered_method=True)
+        self.Push = channel.unary_unary(
+                '/smtpmesh.feedback.v1.Orders/Push',
+                request_serializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.SerializeToString,
+                response_deserializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.Receipt.FromString,
+                _registered_method=True)
 
 
 class OrdersServicer:
@@ -127,6 +137,20 @@ class OrdersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetBook(self, request, context):
+        """Return the orders that a starting node must know before it sends.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Push(self, request, context):
+        """Give a node the stops of senders and the removals of their mail.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_OrdersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -134,6 +158,16 @@ def add_OrdersServicer_to_server(servicer, server):
                     servicer.ListFacts,
                     request_deserializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsRequest.FromString,
                     response_serializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.SerializeToString,
+            ),
+            'GetBook': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBook,
+                    request_deserializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.GetBookRequest.FromString,
+                    response_serializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.SerializeToString,
+            ),
+            'Push': grpc.unary_unary_rpc_method_handler(
+                    servicer.Push,
+                    request_deserializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.FromString,
+                    response_serializer=smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.Receipt.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -165,6 +199,60 @@ class Orders:
             '/smtpmesh.feedback.v1.Orders/ListFacts',
             smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsRequest.SerializeToString,
             smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.feedback.v1.Orders/GetBook',
+            smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.GetBookRequest.SerializeToString,
+            smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Push(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/smtpmesh.feedback.v1.Orders/Push',
+            smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.ListFactsResponse.SerializeToString,
+            smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2.Receipt.FromString,
             options,
             channel_credentials,
             insecure,

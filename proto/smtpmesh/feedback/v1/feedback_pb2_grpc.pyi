@@ -63,6 +63,10 @@ class OrdersStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> OrdersAsyncStub: ...
     ListFacts: _grpc.UnaryUnaryMultiCallable[_feedback_pb2.ListFactsRequest, _feedback_pb2.ListFactsResponse]
+    GetBook: _grpc.UnaryUnaryMultiCallable[_feedback_pb2.GetBookRequest, _feedback_pb2.ListFactsResponse]
+    """Return the orders that a starting node must know before it sends."""
+    Push: _grpc.UnaryUnaryMultiCallable[_feedback_pb2.ListFactsResponse, _feedback_pb2.Receipt]
+    """Give a node the stops of senders and the removals of their mail."""
 
 @_typing.type_check_only
 class OrdersAsyncStub(OrdersStub):
@@ -72,6 +76,10 @@ class OrdersAsyncStub(OrdersStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListFacts: _aio.UnaryUnaryMultiCallable[_feedback_pb2.ListFactsRequest, _feedback_pb2.ListFactsResponse]  # type: ignore[assignment]
+    GetBook: _aio.UnaryUnaryMultiCallable[_feedback_pb2.GetBookRequest, _feedback_pb2.ListFactsResponse]  # type: ignore[assignment]
+    """Return the orders that a starting node must know before it sends."""
+    Push: _aio.UnaryUnaryMultiCallable[_feedback_pb2.ListFactsResponse, _feedback_pb2.Receipt]  # type: ignore[assignment]
+    """Give a node the stops of senders and the removals of their mail."""
 
 class OrdersServicer(metaclass=_abc_1.ABCMeta):
     """The same call for the journal of the operator's orders, which every node answers. No order expires, and its
@@ -84,5 +92,21 @@ class OrdersServicer(metaclass=_abc_1.ABCMeta):
         request: _feedback_pb2.ListFactsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_feedback_pb2.ListFactsResponse, _abc.Awaitable[_feedback_pb2.ListFactsResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetBook(
+        self,
+        request: _feedback_pb2.GetBookRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_feedback_pb2.ListFactsResponse, _abc.Awaitable[_feedback_pb2.ListFactsResponse]]:
+        """Return the orders that a starting node must know before it sends."""
+
+    @_abc_1.abstractmethod
+    def Push(
+        self,
+        request: _feedback_pb2.ListFactsResponse,
+        context: _ServicerContext,
+    ) -> _typing.Union[_feedback_pb2.Receipt, _abc.Awaitable[_feedback_pb2.Receipt]]:
+        """Give a node the stops of senders and the removals of their mail."""
 
 def add_OrdersServicer_to_server(servicer: OrdersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

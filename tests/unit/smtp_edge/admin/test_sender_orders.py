@@ -4,7 +4,7 @@ import pytest
 
 from smtp_edge.admin.client.sender_orders import SILENT, find_stop, judge_order
 from smtp_edge.admin.client.verdict import Extent, Remedy
-from smtp_edge.features.senders import exchange
+from smtp_edge.control.orders import sharing
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 STOPS = ("app@x.test", "domain:spam.test", "user:eve", "client:192.0.2.0/24")
@@ -28,7 +28,7 @@ def test_a_sender_is_matched_with_its_stop_as_mail_is(name: str, stop: str) -> N
 
 @pytest.mark.parametrize(
     ("fault", "remedy"),
-    [(SILENT, Remedy.NOTHING), (exchange.REFUSES_STOPS, Remedy.OPERATOR), (exchange.WILL_REFUSE, Remedy.OPERATOR)],
+    [(SILENT, Remedy.NOTHING), (sharing.REFUSES, Remedy.OPERATOR), (sharing.WILL_REFUSE, Remedy.OPERATOR)],
 )
 def test_a_stop_that_a_node_lacks_is_partly_done(fault: str, remedy: Remedy) -> None:
     result = pb.SenderOrderResult(name="user:eve", changed=True, missing=[f"mx2: {fault}"])

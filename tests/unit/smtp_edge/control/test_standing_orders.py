@@ -12,6 +12,7 @@ from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.control.orders.book import FILE
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.machine.disk import DiskFault
 from smtp_edge.simulation.machine.store import SimulatedStore
 from tests.long_form import for_release
 
@@ -333,6 +334,45 @@ def test_a_revoked_node_gives_no_order_by_any_way(scene):
     scene.restart("a")
     scene.mesh.run(12)
     assert scene.list_obeying() == ["c"]
+
+
+@only("stop")
+def test_a_stop_reaches_a_node_that_was_cut_off_although_no_journal_can_be_written(scene):
+    scene.start()
+    for relay in scene.mesh.relays.values():
+        relay.disk.fault = DiskFault.FULL
+    scene.cut()
+    assert scene.order("a", scene.kind.give).missing == ["c: does not answer"]
+    assert scene.list_obeying() == ["a", "b"]
+    scene.heal()
+    assert scene.mesh.run_until(lambda: scene.list_obeying() == ["a", "b", "c"], AGREE_S)
+
+    for relay in scene.mesh.relays.values():
+        relay.disk.fault = None
+    scene.mesh.run(AGREE_S)
+    for name in "abc":
+        scene.mesh.kill(name)
+    assert scene.restart("c") == {True}
+
+
+@only("stop")
+@pytest.mark.parametrize(
+    ("content", "is_stopped"),
+    [(f'[{{"name": "{SENDER}", "at_unix_s": 1.5, "stopped": true, "by": "sue", "reason": ""}}]', True), ("[{", False)],
+)
+def test_the_former_file_of_stops_moves_into_the_book_or_shows_in_health(scene, content, is_stopped):
+    scene.start()
+    scene.stop("c")
+    relay = scene.mesh.relays["c"]
+    (relay.disk.folder / "stopped-senders.json").write_text(content)
+    assert scene.restart("c") == {is_stopped}
+    assert (relay.disk.folder / "stopped-senders.json").exists() is not is_stopped
+    assert (
+        any("stopped-senders.json cannot be read" in item.text for item in relay.node.problems.current())
+        is not is_stopped
+    )
+    scene.stop("c")
+    assert scene.restart("c") == {is_stopped}
 
 
 @only("drain")
