@@ -1,6 +1,6 @@
 """Defines `Parts`, through which the modules that `Node` imports reach its parts without an import circle."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
 from gossip.pki.expiry import CertificateEnd
@@ -63,5 +63,7 @@ class Parts(Protocol):
     world: World
 
     def find_heirs(self) -> Mapping[str, Mapping[str, int]]: ...
+
+    def list_member_names(self) -> Collection[str]: ...
 
     def list_certificate_ends(self) -> Sequence[CertificateEnd]: ...

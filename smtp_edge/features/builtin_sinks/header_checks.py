@@ -15,7 +15,9 @@ from contextlib import aclosing
 import structlog
 
 from smtp_edge.base.runtime.outside_server import blame_refusal
+from smtp_edge.base.smtp.mailboxes import find_mailboxes
 from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type, split_sections
+from smtp_edge.base.smtp.stranger_mark import mark_authors
 from smtp_edge.features.builtin_sinks.actions import (
     LOOKUP_FAILED,
     MISCONFIGURED,
@@ -28,7 +30,7 @@ from smtp_edge.features.builtin_sinks.actions import (
     to_printable,
 )
 from smtp_edge.sinks.api import LookupFailed, Message, Reject, Sink, Tables, Verdict
-from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.fields import Field, join_header
 from smtp_edge.sinks.message.mime import DELIMITER_BYTES_MAX, DEPTH_MAX, PieceKind, Walker, is_content, media_type_of
 
 log = structlog.get_logger()
@@ -58,7 +60,10 @@ class HeaderChecks(Sink):
         remove: Names of fields that are always removed.
         own_mail: Also edit the header of [bounces and the mail of sinks](configuration.md#mail-flow), which are never
             refused or held.
+        strangers: Let an action change the From address of a [stranger's](glossary.md#other-words) mail too.
     """
+
+    strangers = "handled"
 
     def __init__(
         self,
@@ -66,7 +71,9 @@ class HeaderChecks(Sink):
         mime_tables: str | Sequence[str] = (),
         remove: Sequence[str] = (),
         own_mail: bool = False,
+        strangers: bool = False,
     ) -> None:
+        self._spares_strangers = not strangers
         self.takes_own_mail = own_mail
         self._tables = Tables(tables)
         self._mime_tables = Tables(mime_tables)
@@ -94,7 +101,7 @@ class HeaderChecks(Sink):
         for field, result in zip(message.fields, await self._look_up(message.fields), strict=True):
             word, text = split_action("" if ended or result is None else result)
             if word in EDITS:
-                edited += _edit(field, word, text)
+                edited += self._spare_stranger(message, field, _edit(field, word, text))
                 continue
             if (refusal := _act(word, text, effects)) is not None:
                 return refusal
@@ -108,6 +115,13 @@ class HeaderChecks(Sink):
         if fields != message.fields:
             message.fields = fields
         return effects.apply(message)
+
+    def _spare_stranger(self, message: Message, field: Field, edited: list[Field]) -> list[Field]:
+        """Return the `edited` fields, unless they give a stranger another From address. The old one is then marked."""
+        is_spared = message.stranger and self._spares_strangers and not self.is_for_named_clients
+        if not is_spared or _list_authors(edited) <= _list_authors([field]):
+            return edited
+        return [*map(Field, mark_authors(join_header(message.fields))), field]
 
     async def _check_parts(self, message: Message, effects: Effects) -> Verdict | None:
         """Record the actions for the header fields of MIME parts, except edits. Return a refusal if there is one."""
@@ -238,6 +252,10 @@ def _edit(field: Field, word: str, text: str) -> list[Field]:
         log.warning("action.ignored", action=word, reason=to_printable(str(error)))
         return [field]
     return [new] if word == "REPLACE" else [new, field]
+
+
+def _list_authors(fields: Sequence[Field]) -> set[str]:
+    return set(find_mailboxes(field.value for field in fields if field.key == "from"))
 
 
 def _act(word: str, text: str, effects: Effects) -> Verdict | None:

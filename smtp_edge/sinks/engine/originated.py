@@ -46,7 +46,7 @@ async def edit_originated(
     """
 
     def facts() -> MessageFacts:
-        return MessageFacts(None, envelope.sender, envelope.recipients, content.data.size_bytes, Headers(fields).all)
+        return _describe(None, envelope, content, fields)
 
     editing = Editing(Scratch(begin_file), only_conversion=True)
     try:
@@ -76,8 +76,7 @@ async def edit_own(
     content = await Content.load(data)
     fields = content.header.fields
     for binding in editors:
-        facts = MessageFacts(OWN_CLIENT, envelope.sender, envelope.recipients, data.size_bytes, Headers(fields).all)
-        recipients = binding.rule.select(facts)
+        recipients = binding.select(_describe(OWN_CLIENT, envelope.with_origin(origin), content, fields))
         if recipients is None:
             continue
         message = Message(OWN_CLIENT, narrowed(envelope, recipients).with_origin(origin), content, fields)
@@ -103,6 +102,12 @@ async def edit_own(
             raise
         log.warning("dsn.not_edited", reason=str(failure))
         return envelope, await rewrite(content, fields, _begin_no_file)
+
+
+def _describe(client: Client | None, envelope: Envelope, content: Content, fields: tuple[Field, ...]) -> MessageFacts:
+    size_bytes = content.data.size_bytes
+    stranger = envelope.origin.stranger_wrote_from
+    return MessageFacts(client, envelope.sender, envelope.recipients, size_bytes, Headers(fields).all, "", stranger)
 
 
 def _stops_message(failure: SinkFailure, is_report: bool) -> bool:

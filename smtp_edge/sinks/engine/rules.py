@@ -73,6 +73,8 @@ class MessageFacts:
     """A function that takes a header name and returns the values of all fields with that name."""
     command: str = ""
     """The SMTP verb in upper case if the event is `command`, and otherwise empty."""
+    stranger: bool = False
+    """At `data` and `originate`, True if a stranger has written the From address."""
 
     def values(self, key: str) -> Sequence[str]:
         """Return the values that a rule's condition on `key`, such as `mail from`, is compared with.
@@ -138,6 +140,11 @@ class BindingRule:
     def names_addresses(self) -> bool:
         """Whether the rule selects only recipients that it lists one by one."""
         return any(not term.negated and "*" not in "".join(term.globs) for term in self.recipients)
+
+    @property
+    def names_clients(self) -> bool:
+        """Whether the rule selects only the clients of networks that it lists."""
+        return any(term.key == "client" and not term.negated for term in self.terms)
 
     def may_take(self, recipient: Recipient) -> bool:
         """Return True if the rule has `rcpt to` terms and they select this recipient."""

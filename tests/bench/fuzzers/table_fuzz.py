@@ -35,7 +35,7 @@ def one_input(data: bytes) -> None:
     from smtp_edge.config.tables import TableError
     from smtp_edge.config.text_files import TextFileError, decode_text
     from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
-    from smtp_edge.features.builtin_sinks.recipients import RecipientList
+    from smtp_edge.features.builtin_sinks.recipients.sink import RecipientList
     from smtp_edge.features.builtin_sinks.rewrite import RewriteTable
     from smtp_edge.features.notify.urls import parse_urls
 
@@ -89,7 +89,7 @@ TARGET = Target(
     ),
     modules=(
         "smtp_edge.features.builtin_sinks.aliases.sink",
-        "smtp_edge.features.builtin_sinks.recipients",
+        "smtp_edge.features.builtin_sinks.recipients.sink",
         "smtp_edge.features.builtin_sinks.rewrite",
         "smtp_edge.features.notify.urls",
         "smtp_edge.auth.senders",

@@ -12,6 +12,7 @@ import re
 import time
 from collections.abc import Sequence
 
+from smtp_edge.base.smtp.blind_copies import BLIND, remove_bcc
 from smtp_edge.base.smtp.line_ends import LINE_END, end_lines
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, Header
 
@@ -27,9 +28,6 @@ _FIELD = re.compile(rb".*+(?:\n[ \t].*+)*\n")
 _SPACED_NAME = re.compile(rb"^([!-9;-~]++)[ \t]++:", re.MULTILINE)
 """Matches a name with blanks before its colon (RFC 5322 section 4.5), at which many programs end the header."""
 _SEPARATOR = re.compile(LINE_END)
-_BLIND = re.compile(rb"(?:Resent-)?Bcc[ \t]*+:", re.IGNORECASE)
-_BLIND_LINES = re.compile(rb"\r\n%b.*?(?=\r\n(?![ \t])|\Z)" % _BLIND.pattern, re.IGNORECASE | re.DOTALL)
-"""Matches a whole Bcc field, with the line end before it instead of its own."""
 _INDENTED = re.compile(rb"\.?[ \t]")
 """Matches the start of an indented line. The next server removes a leading dot (RFC 5321 section 4.5.2)."""
 _EMPTY_ID = re.compile(rb"Message-ID[ \t]*+:\s*+(?:<\s*+>\s*+)?", re.IGNORECASE)
@@ -84,9 +82,7 @@ class HeaderFilter:
     def _tidy(self, header: bytes) -> bytes:
         prefix = _PREFIX.match(header)
         header = header[prefix.end() if prefix else 0 :]
-        if self._removes_bcc and b"bcc" in header.lower():
-            return _BLIND_LINES.sub(b"", b"\r\n" + header)[2:]
-        return header
+        return remove_bcc(header) if self._removes_bcc else header
 
 
 def separate_text(start: bytes) -> bytes:
@@ -145,7 +141,7 @@ def _check_stray_lines(header: bytes, paragraph: bytes, *, names_recipients: boo
 
 def remove_blind(fields: Sequence[Field]) -> list[Field]:
     """Return the fields without Bcc and Resent-Bcc."""
-    return [field for field in fields if not _BLIND.match(field.raw)]
+    return [field for field in fields if not BLIND.match(field.raw)]
 
 
 def add_missing(fields: Sequence[Field], author: str, domain: str, unique: str = "") -> list[Field]:

@@ -159,6 +159,7 @@ class Aliases(Sink):
         plus: The character between a name and its detail (`ann+news`); empty: details are not recognised.
     """
 
+    strangers = "ignored"
     takes_own_mail = True
 
     def __init__(

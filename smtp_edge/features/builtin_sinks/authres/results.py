@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from router.addresses import canonical_domain
-from smtp_edge.sinks.message.mailboxes import strip_comments
+from smtp_edge.base.smtp.mailboxes import strip_comments
 
 FIELD = "Authentication-Results"
 VALUE_MAX = 255
@@ -69,16 +69,16 @@ def build_value(authserv_id: str, results: Sequence[MethodResult]) -> str:
     return ";\r\n\t".join(lines)
 
 
-def claims(value: str, authserv_id: str) -> bool:
-    """Return True if an Authentication-Results value claims to come from `authserv_id`, or might do so."""
-    ours = canonical_domain(authserv_id)
+def claims(value: str, *authserv_ids: str) -> bool:
+    """Return True if an Authentication-Results value claims to come from one of these names, or might do so."""
+    ours = set(map(canonical_domain, authserv_ids))
     stripped = strip_comments(value)
     if stripped is None:
-        return ours in value.lower()
+        return any(name in value.lower() for name in ours)
     claimed = stripped.partition(";")[0].strip()
     if claimed.startswith('"'):
         claimed = re.sub(r"\\(.)", r"\1", claimed[1:].partition('"')[0]).strip()
-    return bool(claimed) and canonical_domain(claimed.split()[0]) == ours
+    return bool(claimed) and canonical_domain(claimed.split()[0]) in ours
 
 
 def is_foreign_version(value: str) -> bool:

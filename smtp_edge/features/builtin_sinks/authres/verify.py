@@ -10,6 +10,7 @@ from publicsuffixlist import PublicSuffixList
 
 from router.addresses import canonical_domain
 from smtp_edge.base.dns.answer import LookupFailed
+from smtp_edge.base.smtp.mailboxes import find_mailboxes
 from smtp_edge.features.builtin_sinks.authres import dmarc
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyDigest, BodyHash, BodyHashParameters
 from smtp_edge.features.builtin_sinks.authres.lookups import Lookups
@@ -26,7 +27,6 @@ from smtp_edge.features.builtin_sinks.authres.signatures import find_body_keys, 
 from smtp_edge.features.builtin_sinks.authres.spf_check import check_spf
 from smtp_edge.sinks.api import Message
 from smtp_edge.sinks.message.fields import Field
-from smtp_edge.sinks.message.mailboxes import find_mailboxes
 
 AUTHORS_MAX = 10
 """Most author domains in the From header for which DMARC is checked."""

@@ -48,11 +48,13 @@ class Disclaimer(Sink):
         html: Its HTML form; empty = `text`, escaped.
         signed: For signed messages (S/MIME, PGP/MIME, DKIM, ARC): `skip` leaves them unchanged; `strip` removes the
             signatures; `annotate` keeps them and explains in `X-smtpmesh-Modified` why DKIM fails; `resign` signs
-            again, and leaves a message unchanged if it cannot, as with PGP.
+            again, and leaves a message unchanged if it cannot, as with PGP or a stranger's mail.
         certificate: PEM file of the certificate that `resign` uses for S/MIME; for DKIM a [dkim](#dkim) sink must
             follow.
         key: PEM file of that certificate's key.
     """
+
+    strangers = "handled"
 
     def __init__(
         self,
@@ -82,6 +84,8 @@ class Disclaimer(Sink):
                 raise NothingToAppendTo("its header does not end with an empty line")
             if protection.encrypted or (protection.signed and self._choice is None):
                 raise NothingToAppendTo(str(protection))
+            if protection.signed and message.stranger and self._choice is Signed.RESIGN:
+                raise NothingToAppendTo("a stranger has signed it, and must not get our signature")
             await self._append(message, protection)
         except (NothingToAppendTo, ProtectedError) as reason:
             # Event disclaimer.left_alone: A message has no part to which the text can be appended.

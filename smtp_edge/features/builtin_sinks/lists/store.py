@@ -271,10 +271,10 @@ class Store:
             (key,) = self._connection.execute("SELECT key FROM secrets WHERE list = ?", (list_id,)).fetchone()
         return str(key)
 
-    def is_member(self, list_id: str, *addresses: str) -> bool:
-        """Return True if any of the addresses is a member of a list."""
+    def is_member(self, list_id: str, address: str) -> bool:
+        """Return True if an address is a member of a list."""
         with self._lock:
-            return any(map(State(self._connection, list_id, 0).is_member, addresses))
+            return State(self._connection, list_id, 0).is_member(address)
 
     def held_count(self, list_id: str) -> int:
         """Return the number of held posts that wait for the decision of a list's owner."""

@@ -17,6 +17,11 @@ from router.addresses import canonical_domain, unicode_domain, unquote
 NAME_BYTES_MAX = 255
 """Most bytes in one component of a path."""
 INBOX = ""
+PROTECTED_FOLDERS = (
+    "Sent", "Sent Items", "Sent Messages", "Drafts", "Trash", "Deleted Items", "Deleted Messages",
+    "Templates", "Outbox",
+)  # fmt: skip
+"""The folders whose mail passes for the user's own, under the names that common mail programs give them."""
 _PLACEHOLDER = re.compile(r"\{(\w*)\}")
 
 
@@ -95,6 +100,16 @@ def folder_name(folder: str) -> str:
     except UnicodeEncodeError:
         return ""
     return name if len(name) <= NAME_BYTES_MAX else ""
+
+
+def is_within(folder: str, others: Iterable[str]) -> bool:
+    """Return True if a folder is one of `others`, or below one. Case and a leading `INBOX.` are ignored."""
+    path = _list_levels(folder)
+    return any(path[: len(levels)] == levels for levels in map(_list_levels, others))
+
+
+def _list_levels(folder: str) -> list[str]:
+    return unicodedata.normalize("NFC", folder).casefold().removeprefix(".").removeprefix("inbox.").split(".")
 
 
 def _encode(printable: bool, characters: Iterable[str]) -> str:

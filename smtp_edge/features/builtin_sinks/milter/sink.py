@@ -69,6 +69,8 @@ class Milter(Sink):
             otherwise `refuse`.
     """
 
+    strangers = "ignored"
+
     def __init__(
         self,
         address: str,

@@ -103,12 +103,13 @@ class Addresses:
                 continue
             cleanup.take(f"{name} {kind}_classes", "a rewrite sink")
             for rule, classes in self._split_classes(entrance, cleanup.words(f"{kind}_classes")):
+                has_all_headers = rule is None and any(item.startswith("header") for item in classes)
                 values = {
                     "use": "rewrite",
                     "name": kind.replace("_", "-"),
                     "priority": CANONICAL_PRIORITY + number,
                     "rule": rule,
-                    "with": settings | {"addresses": classes},
+                    "with": settings | {"addresses": classes, "strangers": has_all_headers or None},
                 }
                 self._draft.add_sink(f"From {name}.", values, entrance.names)
 

@@ -154,10 +154,19 @@ def _add_header_checks(entrance: Entrance, draft: Draft) -> None:
     if "FILTER" in list_actions([*tables, *mime]):
         cleanup.miss("header_checks", "mail for which a table says FILTER is deferred")
     _check_received(cleanup, "header_checks", tables, names, draft)
-    settings = {"tables": [table.name for table in tables], "mime_tables": [table.name for table in mime]}
+    settings: dict[str, object] = {
+        "tables": [table.name for table in tables],
+        "mime_tables": [table.name for table in mime],
+    }
+    settings |= _describe_strangers(tables)
     draft.add_sink(
         "From header_checks.", {"use": "header_checks", "priority": HEADER_PRIORITY, "with": settings}, names
     )
+
+
+def _describe_strangers(tables: Sequence[Table]) -> dict[str, object]:
+    """Return the setting with which tables may change the From address of any client's mail, as in Postfix."""
+    return {"strangers": True} if {"REPLACE", "PREPEND"} & set(list_actions(tables)) else {}
 
 
 def _check_received(
@@ -232,7 +241,7 @@ def _add_outgoing_checks(main: Parameters, draft: Draft) -> None:
         if any("protocol" in host.values for host in draft.select("smart_host")):
             main.miss(name, "it also applies to mail that is delivered by LMTP")
         values = {"use": "header_checks", "name": "outgoing-headers", "priority": OUTGOING_PRIORITY}
-        settings = {"tables": [table.name for table in tables], "own_mail": True}
+        settings = {"tables": [table.name for table in tables], "own_mail": True} | _describe_strangers(tables)
         draft.add_sink(f"From {name}.", values | {"with": settings})
 
 

@@ -29,7 +29,7 @@ from smtp_edge.features.builtin_sinks.etrn import ETRN
 from smtp_edge.features.builtin_sinks.lists.addresses import ListDirectory
 from smtp_edge.features.builtin_sinks.maildir.names import MailboxLayout
 from smtp_edge.features.builtin_sinks.ratelimit import RateLimit
-from smtp_edge.features.builtin_sinks.recipients import RecipientList
+from smtp_edge.features.builtin_sinks.recipients.sink import RecipientList
 from smtp_edge.features.builtin_sinks.rewrite import RewriteTable
 from smtp_edge.sinks.engine.rules import MessageFacts, parse_rule
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered

@@ -14,7 +14,7 @@ from smtp_edge.base.tables.file import watch_table
 from smtp_edge.config import tables
 from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
-from smtp_edge.features.builtin_sinks.recipients import RecipientList
+from smtp_edge.features.builtin_sinks.recipients.sink import RecipientList
 from smtp_edge.features.builtin_sinks.rewrite import RewriteTable
 
 

@@ -19,7 +19,7 @@ from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.receive.policy.session_lists import LookupNeeded
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
-from smtp_edge.features.builtin_sinks.recipients import UNKNOWN, Recipients
+from smtp_edge.features.builtin_sinks.recipients.sink import UNKNOWN, Recipients
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import MatchList, Tables
 from smtp_edge.sinks.testing import CLIENT

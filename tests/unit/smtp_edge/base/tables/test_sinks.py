@@ -4,7 +4,7 @@ import pytest
 
 from smtp_edge.base.tables.addresses import AddressMap
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
-from smtp_edge.features.builtin_sinks.recipients import Recipients
+from smtp_edge.features.builtin_sinks.recipients.sink import Recipients
 from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.features.builtin_sinks.transport import RETRY_S, Transport
 from smtp_edge.sinks.api import Client, Envelope, LookupFailed, NextHop, Quarantine, Recipient, Route, Sink, Unreachable

@@ -290,6 +290,7 @@ async def test_signed_mail_by_choice(authority: Authority) -> None:
         anew = (await send(mail, text, signed="resign", **files)).content
         signed = read(authority.verify(anew) or b"")
         assert signed.get_content().replace("\r\n", "\n").startswith("old\n\n" + Footer.build(text).plain)
+    assert (await ask(Disclaimer(TEXT, signed="resign", **files), mail, stranger=True)).content == mail
     alternatives = authority.sign(build(html=True, attached=True))
     anew = (await send(alternatives, signed="resign", **files)).content
     assert (authority.verify(anew) or b"").decode().count("Söhne") == 2

@@ -216,9 +216,7 @@ async def test_one_key_signs_for_the_nearest_of_several_domains(tmp_path: Path, 
 @pytest.mark.parametrize("mail", ["own", "submitted"])
 async def test_a_stranger_gets_no_signature(tmp_path: Path, mail: str) -> None:
     sink = DKIM("example.org", "mesh", str(write(tmp_path, ed25519.Ed25519PrivateKey.generate())), mail=mail)
-    message = await make_message(b"From: sue@example.org\r\n\r\n", "", Recipient("a@b.test"), stranger=True)
-    await sink.data(message)
-    assert not message.edited
+    assert b"DKIM-Signature" not in (await ask(sink, b"From: sue@example.org\r\n\r\n", stranger=True)).content
 
 
 @pytest.mark.parametrize(

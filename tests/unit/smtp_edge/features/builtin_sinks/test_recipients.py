@@ -4,16 +4,18 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.features.builtin_sinks.recipients import UNKNOWN_S, AnswerCache, Recipients
-from smtp_edge.sinks.testing import ask
+from smtp_edge.features.builtin_sinks.recipients.confirmed import CONFIRMED_S, ConfirmedAddresses
+from smtp_edge.features.builtin_sinks.recipients.sink import Recipients
+from smtp_edge.features.builtin_sinks.recipients.store import UNKNOWN_S, AnswerCache
+from smtp_edge.sinks.testing import ask, running
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 from tests.waiting import until
 
 MAIL = b"Subject: x\r\n\r\nx\r\n"
 
 
-async def reply_to(sink: Recipients, address: str) -> str:
-    return (await ask(sink, MAIL, recipients=[address])).reply
+async def reply_to(sink: Recipients, address: str, *, stranger: bool = False) -> str:
+    return (await ask(sink, MAIL, recipients=[address], stranger=stranger)).reply
 
 
 async def test_the_store_is_asked_once_for_each_address() -> None:
@@ -42,6 +44,58 @@ async def test_the_store_is_asked_once_for_each_address() -> None:
 async def test_mail_waits_for_a_store_that_cannot_say(script: Script) -> None:
     async with smtp_server(script) as server:
         assert await reply_to(Recipients(ask=f"127.0.0.1:{server.port}"), "ann@example.org") == ""
+
+
+@pytest.mark.parametrize(
+    ("script", "reply", "fault"),
+    [
+        (Script(rcpt=lambda _line: "451 4.3.0 later"), "450", ""),
+        (Script(greeting="421 4.3.2 busy"), "450", ""),
+        (Script(greeting="554 5.7.1 go away"), "", "answers a connection with 554"),
+        (Script(rcpt=lambda _line: "554 5.7.1 relay access denied"), "", "answers RCPT with 554 5.7.1"),
+        (Script(rcpt=lambda _line: "552 5.2.2 mailbox is full"), "", ""),
+    ],
+)
+async def test_a_stranger_must_come_later_unless_the_store_refuses_the_question(
+    script: Script, reply: str, fault: str
+) -> None:
+    async with smtp_server(script) as server:
+        sink = Recipients(ask=f"127.0.0.1:{server.port}")
+        assert (await reply_to(sink, "ann@example.org", stranger=True))[:3] == reply
+        assert [fault in text for text in sink.list_faults()] == [True] * bool(fault)
+        backup = Recipients(ask=f"127.0.0.1:{server.port}", unverified="accept")
+        assert await reply_to(backup, "ann@example.org", stranger=True) == ""
+
+
+async def test_a_new_process_knows_the_addresses_that_the_store_has_confirmed_and_not_denied(tmp_path: Path) -> None:
+    known = ["ann@", "bob@"]
+
+    def answer(line: str) -> str:
+        return "250 Ok" if any(name in line for name in known) else "550 5.1.1 unknown" if known else "451 later"
+
+    async def offer(port: int) -> list[str]:
+        async with running(sink := Recipients(ask=f"127.0.0.1:{port}"), tmp_path):
+            return [(await reply_to(sink, f"{name}@example.org", stranger=True))[:3] for name in ("ann", "bob", "cy")]
+
+    async with smtp_server(Script(rcpt=answer)) as server:
+        assert await offer(server.port) == ["", "", "550"]
+        known.pop()
+        assert await offer(server.port) == ["", "550", "550"]
+        known.pop()
+        assert await offer(server.port) == ["", "450", "450"]
+
+
+def test_confirmations_expire_are_bounded_and_outlive_a_damaged_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtp_edge.features.builtin_sinks.recipients.confirmed.ADDRESSES_MAX", 2)
+    (tmp_path / "file").write_text("no database " * 20)
+    confirmed = ConfirmedAddresses(tmp_path / "file")
+    assert not confirmed.contains("a", 0)
+    for address in "abc":
+        confirmed.add(address, 0)
+    assert [confirmed.contains(address, CONFIRMED_S - 1) for address in "abc"] == [False, True, True]
+    assert not confirmed.contains("c", CONFIRMED_S)
 
 
 async def test_the_reply_of_microsoft_365_shows_an_unknown_user() -> None:

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.core.dispatch.dsn import build_dsn, is_report
+from smtp_edge.core.dispatch.originator import build_data
 from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
@@ -316,3 +317,15 @@ async def test_mail_waits_if_a_depart_sink_fails_or_answers_nonsense(
         await until(lambda: bench.counters.deferred > 0)
         (left,) = await bench.store.list()
     assert (sent(bench), left.delivery.state, left.delivery.wait.sink_failures) == ([], DeliveryState.DEFERRED, 1)
+
+
+@pytest.mark.parametrize(
+    ("given", "sent"),
+    [
+        (b"Bcc: a@b.test,\r\n c@b.test\r\nTo: d@b.test\r\n\r\nBcc: text\r\n", b"To: d@b.test\r\n\r\nBcc: text\r\n"),
+        (b"To: d@b.test\r\nresent-bcc : a@b.test\r\n", b"To: d@b.test\r\n"),
+        (b"\r\nBcc: text\r\n\r\n", b"\r\nBcc: text\r\n\r\n"),
+    ],
+)
+def test_the_mail_of_sinks_and_of_send_via_loses_its_bcc_fields(given: bytes, sent: bytes) -> None:
+    assert build_data(given).inline == sent

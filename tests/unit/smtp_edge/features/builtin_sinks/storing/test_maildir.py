@@ -174,7 +174,8 @@ def test_settings_that_mean_nothing_are_named(settings: dict[str, object], error
 async def test_mail_to_a_folder_that_is_there_goes_into_it_whatever_the_case(shelf: MaildirShelf) -> None:
     ann = shelf.root / "box.test" / "ann"
     (ann / ".Lists.Python").mkdir()
-    assert await codes(shelf.sink, await delivery_of("ann+lists.python@box.test")) == [250]
+    sink = Maildir(str(shelf.root), delimiter="+")
+    assert await codes(sink, await delivery_of("ann+lists.python@box.test")) == [250]
     (mail,) = mails_in(ann / ".Lists.Python")
     assert mail.startswith(
         b"Return-Path: <sender@example.net>\nDelivered-To: ann+lists.python@box.test\n"
@@ -185,7 +186,8 @@ async def test_mail_to_a_folder_that_is_there_goes_into_it_whatever_the_case(she
 
 async def test_mail_to_a_folder_that_is_not_there_goes_to_the_inbox(shelf: MaildirShelf) -> None:
     ann = shelf.root / "box.test" / "ann"
-    assert await codes(shelf.sink, await delivery_of("ann+lists@box.test", "ann+../../bob@box.test")) == [250, 250]
+    sink = Maildir(str(shelf.root), delimiter="+")
+    assert await codes(sink, await delivery_of("ann+lists@box.test", "ann+../../bob@box.test")) == [250, 250]
     assert len(mails_in(ann)) == 2
     assert sorted(path.name for path in ann.iterdir()) == ["cur", "new", "tmp"]
 
