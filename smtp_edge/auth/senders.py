@@ -14,6 +14,7 @@ from router.patterns import ADDRESSES, PatternMap
 from smtp_edge.auth.users import load_auth_table
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.tables.shared import share_table
+from smtp_edge.base.tables.watched_list import WatchedList
 from smtp_edge.config.tables import split_fields, split_lines
 
 
@@ -40,7 +41,7 @@ class SenderMap:
     @classmethod
     def watch(cls, path: Path) -> Watched[SenderMap]:
         """Read a senders file, now and whenever it changes. Raises AuthError."""
-        return Watched(partial(load_auth_table, share_table(path, cls, is_strict=True)), path)
+        return WatchedList(partial(load_auth_table, share_table(path, cls, is_strict=True)), path)
 
     def permits(self, user: str, sender: str) -> bool:
         """Return True if the user may send mail with this reverse-path."""

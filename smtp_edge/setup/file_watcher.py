@@ -12,7 +12,7 @@ import structlog
 
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.runtime.watched_files import Watched
+from smtp_edge.base.runtime.watched_files import Watched, include_nested
 
 log = structlog.get_logger()
 
@@ -36,11 +36,12 @@ class FileWatcher:
 
     async def check(self) -> None:
         """Read the files that have changed, and report those that cannot be used."""
-        watched = list(self._list_watched())
+        named = list(self._list_watched())
+        watched = list(include_nested(named))
         versions = await asyncio.to_thread(lambda: [item.find_version() for item in watched])  # a mount may hang
         for item, version in zip(watched, versions, strict=True):
             await item.check(version)
-        texts = {(Cause.LINES_SKIPPED, str(item)): item.warning for item in watched if item.warning}
+        texts = {(Cause.LINES_SKIPPED, str(item)): item.warning for item in named if item.warning}
         for _, text in texts.items() - self._reported.items():
             # Event file.partly_used: Some lines of a [table](tables.md) are skipped.
             log.warning("file.partly_used", reason=text)

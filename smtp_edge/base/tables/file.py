@@ -1,6 +1,7 @@
 """Tables in text files that operators can edit while the node runs.
 
-A look-up in a file that has changed waits until the file has been read. The one exception is `accept_early`.
+A look-up in a file that has changed waits until the file has been read. The exceptions are `accept_early`, and a file
+that is unfinished (`watched_list.py`).
 """
 
 from collections.abc import Awaitable, Callable, Collection, Hashable
@@ -11,6 +12,7 @@ from typing import Any
 
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.tables.shared import SharedTable, share_table
+from smtp_edge.base.tables.watched_list import WatchedList
 from smtp_edge.config.tables import TableError
 
 LARGE_BYTES = 512 * 1024
@@ -29,7 +31,7 @@ class _EarlyAnswer:
 _EARLY: ContextVar[_EarlyAnswer | None] = ContextVar("early_answer", default=None)
 
 
-class TableFile[T](Watched[T]):
+class TableFile[T](WatchedList[T]):
     """One user's view of a shared table, whose value `build` makes of the shared content."""
 
     def __init__(self, table: SharedTable[Any], build: Callable[[Any], T], kind: str) -> None:
@@ -48,10 +50,7 @@ class TableFile[T](Watched[T]):
 
     def _is_large_and_unread(self) -> bool:
         (version,) = self.find_version()
-        if not version or version == self._table.version:
-            return False
-        _, _, size_bytes, _ = version
-        return size_bytes >= LARGE_BYTES
+        return version is not None and version != self._table.version and version.size_bytes >= LARGE_BYTES
 
     def _load_table(self) -> T:
         content, notes = self._table.load()

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
-from smtp_edge.base.runtime.watched_files import read_file_version
+from smtp_edge.base.runtime.watched_files import FileVersion, read_file_version
 from smtp_edge.config.tables import TableError, parse_table, read_table, skip_nothing
 
 LINES_NAMED_MAX = 10
@@ -29,7 +29,7 @@ class SharedTable[T]:
 
     def __init__(self, path: Path, parse: Callable[[str], T], *, is_exact: bool, is_strict: bool) -> None:
         self.path = path
-        self.version: tuple[int, ...] = ()
+        self.version: FileVersion | None = None
         """The version of the file that has last been parsed to its end."""
         self._parse = parse
         self._is_exact = is_exact

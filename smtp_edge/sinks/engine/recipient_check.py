@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from smtp_edge.sinks.api import Recipient, Reject, TempFail, Verdict
-from smtp_edge.sinks.engine.chain import TEMPFAIL, Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import TEMPFAIL, UNFINISHED, Binding, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 
 NO_SUCH_MAILBOX = "5.1.1"
@@ -45,9 +45,12 @@ class RecipientCheck:
         else:
             verdict = await self._ask_about_both(binding, target)
         # Aliases are looked up last, so that mailboxes get their mail while a table of aliases is out.
-        if _is_about_existence(binding, verdict) and await self._is_expanded(target):
+        if not _is_about_existence(binding, verdict):
+            return verdict
+        if await self._is_expanded(target):
             return None
-        return verdict
+        mappers = (*self._chain.rewriters, *self._chain.expanders)
+        return UNFINISHED if any(mapper.sink.has_unfinished_files for mapper in mappers) else verdict
 
     async def _ask_about_both(self, binding: Binding, target: Recipient) -> Verdict | None:
         """Apply a sink's policy to the address that the client gave, and ask it whether the target exists."""

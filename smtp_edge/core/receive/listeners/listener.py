@@ -105,7 +105,7 @@ class PreparedListener:
     """The options without what comes from `tls` and `senders`."""
     guard: Guard
     tls: Watched[ListenerTls]
-    senders: Watched[SenderMap] | Watched[None]
+    senders: Watched[SenderMap] | None
     authenticator: Authenticator | None
 
 
@@ -126,7 +126,7 @@ class Listener(ListenerSocket):
         guard = self._choose_guard(limits)
         try:
             authenticator = load_for(settings, shared.authenticators)
-            senders = SenderMap.watch(settings.senders) if settings.senders else Watched(lambda: None)
+            senders = SenderMap.watch(settings.senders) if settings.senders else None
         except AuthError as error:
             raise ListenerError(str(error)) from error
         try:
@@ -177,16 +177,15 @@ class Listener(ListenerSocket):
         options = prepared.options
         users = prepared.authenticator.watched_files if prepared.authenticator is not None else ()
         tables = (*options.policy.watched_files, *options.access.watched_files)
-        self.watched_files = (prepared.tls, prepared.senders, *users, *tables)
+        self.watched_files = (prepared.tls, *filter(None, [prepared.senders]), *users, *tables)
         prepared.tls.on_change = self._apply_files
-        prepared.senders.on_change = self._apply_files
         self._apply_files()
 
     def _apply_files(self) -> None:
         """Complete the prepared options with the current content of the listener's files."""
         options = self._prepared.options
         tls = self._prepared.tls.value
-        senders = self._prepared.senders.value
+        senders = self._prepared.senders
         is_implicit = options.settings.tls == "implicit"
         implicit = tls.context if is_implicit else None
         starttls = None if is_implicit else tls.context

@@ -25,7 +25,7 @@ from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.values.networks import Networks
-from smtp_edge.core.receive.policy.session_lists import SessionList
+from smtp_edge.core.receive.policy.session_lists import LOOKUP_FAILED, SessionList
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.reply import Reply
 
@@ -100,4 +100,6 @@ class RelayPolicy(FileOwner):
             local = unicodedata.normalize("NFKC", unquoted).replace('"', "@")
         if HIDDEN_DESTINATION.intersection(local) or is_look_alike(recipient.domain):
             return self._refusal
-        return None if self._domains.matches(recipient.domain or self._home) else self._refusal
+        if self._domains.matches(recipient.domain or self._home):
+            return None
+        return LOOKUP_FAILED if self.has_unfinished_files else self._refusal

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from router.policy import NO_SENDER, Submission
 from smtp_edge.auth.senders import SenderMap
+from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings
 from smtp_edge.config.values.networks import Networks
@@ -84,7 +85,7 @@ class SessionOptions:
     """The TLS context if connections begin with a TLS handshake."""
     proxies: Networks = field(default_factory=lambda: Networks(()))
     login: Login | None = None
-    senders: SenderMap | None = None
+    senders: Watched[SenderMap] | None = None
     completion: Completion | None = None
     """Completes addresses and fields in mail from clients that may relay. None if neither is wanted."""
     legacy_networks: Networks = field(default_factory=lambda: Networks(()))

@@ -115,19 +115,6 @@ def test_a_list_file_passes_on_the_warnings_of_its_tables(tmp_path: Path) -> Non
     assert "line 2" in MatchList([f"{tmp_path}/list"], "domains").watched_files[0].warning
 
 
-@pytest.mark.parametrize("written", ["", "a new\n"], ids=["emptied", "half written"])
-async def test_a_look_up_waits_while_a_file_is_rewritten_in_place(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str
-) -> None:
-    monkeypatch.setattr(watched_files, "REWRITE_S", 3600)
-    tables = Tables(write(tmp_path, "hash", "a old\nb old\n"))
-    write(tmp_path, "hash", written)
-    answer = asyncio.ensure_future(tables.lookup("b"))
-    await asyncio.wait([answer], timeout=0.1)
-    write(tmp_path, "hash", "a new\nb new\n")
-    assert await answer == "new"
-
-
 async def test_a_file_that_stays_shorter_applies(tmp_path: Path) -> None:
     tables = Tables(write(tmp_path, "hash", "a old"))
     write(tmp_path, "hash", "")

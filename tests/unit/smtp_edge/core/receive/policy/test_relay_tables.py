@@ -144,3 +144,10 @@ async def test_a_client_is_not_trusted_while_its_table_cannot_be_asked(monkeypat
     monkeypatch.setattr(MatchList, "matches", AsyncMock(side_effect=LookupFailed("down")))
     assert not await policy.look_up_trust("192.0.2.1")
     assert not await RelayPolicy(parse_section(ListenerSettings, {"listen": "127.0.0.1:0"})).look_up_trust("192.0.2.1")
+
+
+async def test_an_access_rule_defers_while_its_file_is_rewritten(tmp_path):
+    (tmp_path / "blocked").write_text("x.example\n")
+    async with open_listener(tmp_path, with_rules({"recipient": [f"{tmp_path}/blocked"]})) as door:
+        with (tmp_path / "blocked").open("w"):
+            assert (await ask(door))[1] == ["250", "250", "451"]
