@@ -6,6 +6,7 @@ This module imports little, so that commands that need only these names start qu
 import re
 from pathlib import Path
 
+from gossip.file_lookup import list_folder
 from smtp_edge.config.values.endpoints import Endpoint
 
 FOLDER = "worker-"
@@ -21,9 +22,11 @@ def worker_folder(data_dir: Path, number: int) -> Path:
 def find_folders(data_dir: Path) -> dict[int, Path]:
     """Return the `worker-K` folders in `data_dir` by worker number, including those of removed workers.
 
-    The first worker is not listed, because it uses `data_dir` itself.
+    The first worker is not listed, because it uses `data_dir` itself. Raises OSError.
     """
-    folders = {int(match[1]): path for path in data_dir.glob(f"{FOLDER}*") if (match := _FOLDER.fullmatch(path.name))}
+    folders = {
+        int(match[1]): path for path in list_folder(data_dir, f"{FOLDER}*") if (match := _FOLDER.fullmatch(path.name))
+    }
     return dict(sorted(folders.items()))
 
 

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_public_key,
 )
 
+from gossip.file_lookup import exists
 from smtp_edge.config.presets import find_provider
 from smtp_edge.config.providers import Provider
 from smtp_edge.config.routes import lets_clients_relay
@@ -118,7 +119,7 @@ def _find_signed_twice(one: SinkSettings, other: SinkSettings) -> str:
 
 def make_key(path: Path, config: Path) -> None:
     """Write a new key for the node of `config`, unless the file exists. Raises OSError."""
-    if not path.exists():
+    if not exists(path):
         key = generate_private_key(65537, RSA_BITS)
         write_file(path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), like=path, config=config)
 

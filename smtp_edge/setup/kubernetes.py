@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.durable_file import replace_file
+from gossip.file_lookup import exists
 from gossip.pki.expiry import is_due
 from gossip.pki.identity import Authority
 from gossip.status import MemberState
@@ -64,7 +65,7 @@ def provide_identity(name: str, secret: Path, folder: Path, *, at: datetime) -> 
     authority = Authority.load(secret / "tls.crt", secret / "tls.key")
     ca = folder / "ca.crt"
     own = folder / "node.crt"
-    if ca.exists() and ca.read_bytes() == authority.trust.pem and not is_due(own.read_bytes(), at):
+    if exists(ca) and ca.read_bytes() == authority.trust.pem and not is_due(own.read_bytes(), at):
         return False
     certificate, key = authority.derive(name, at=at)
     replace_file(folder / "node.key", key, mode=0o600)

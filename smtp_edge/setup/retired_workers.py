@@ -29,7 +29,7 @@ class RetiredQueue:
 
 
 def find_stranded(settings: Settings) -> list[RetiredQueue]:
-    """Return the removed workers that still hold mail, sorted by number. Nothing on disk is changed."""
+    """Return the removed workers that still hold mail, sorted by number. Changes nothing. Raises OSError."""
     count = settings.node.workers
     queues = [
         RetiredQueue(Worker(number, count), folder, count_left(folder))

@@ -66,7 +66,7 @@ class Mysql(SqlDatabase):
         if host.lower() == "localhost":
             host = options.get("host", "localhost")
             if host == "localhost":
-                socket = options.get("socket") or next((path for path in SOCKETS if Path(path).exists()), "")
+                socket = options.get("socket") or next((path for path in SOCKETS if os.path.exists(path)), "")
         return self._library.connect(
             host=host,
             port=place.port or int(options.get("port", 0)),

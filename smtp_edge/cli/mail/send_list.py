@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from gossip.file_lookup import is_file
 from gossip.limited_file import read_limited
 from router.addresses import canonical_address
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, fail
@@ -51,7 +52,7 @@ class _Message:
 
 def send_list(path: Path, submit: Submit) -> None:
     """Send what a list's journal does not have yet. Exit with another code than 0 unless all is sent then."""
-    if not path.is_file():
+    if not is_file(path):
         raise click.UsageError("--list needs a file and not a pipe, because what has been sent is noted beside it")
     messages = _read_messages(path)
     journal_path = find_journal(path)

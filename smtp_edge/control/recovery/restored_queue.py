@@ -26,6 +26,7 @@ from typing import Protocol
 import structlog
 
 from gossip.durable_file import create_folder, remove_file, sync_folder
+from gossip.file_lookup import exists
 from gossip.transport.recall import Recalled
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EXPANSION
@@ -116,7 +117,7 @@ async def begin_run(
     """
     order = data_dir / FILE
     runs = store.runs
-    hold = ORDERED if order.exists() else ""
+    hold = ORDERED if exists(order) else ""
     if hold:
         await store.hold_stopped_relays(HistoryNote(clock(), HistoryEvent.HELD, detail=hold))
     known = await runs.read() if runs is not None else ()

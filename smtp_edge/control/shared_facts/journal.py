@@ -20,6 +20,7 @@ from typing import ClassVar, NamedTuple
 import msgspec
 
 from gossip.durable_file import replace_file
+from gossip.file_lookup import exists
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 
@@ -274,7 +275,7 @@ class Journal(abc.ABC):
             raise _FactsLost("it was removed or overwritten while in use")
 
     def _connect(self) -> sqlite3.Connection:
-        if not self._path.exists():
+        if not exists(self._path):
             replace_file(self._path, b"", mode=0o600)
         connection = sqlite3.connect(self._path, check_same_thread=False)
         self._connection = connection

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from gossip.durable_file import write_all
+from gossip.file_lookup import exists
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
@@ -118,7 +119,7 @@ class Journal:
             self._failed = False
             self._size_bytes = 0
             with contextlib.suppress(OSError):  # then the counts are appended to the present file
-                if not self._older_path.exists():  # otherwise the last rewrite has not ended, and both files are needed
+                if not exists(self._older_path):  # otherwise the last rewrite has not ended, and both files are needed
                     self._path.rename(self._older_path)
         keys = self._ledger.list_keys()
         for start in range(0, len(keys), ROWS_TOGETHER):

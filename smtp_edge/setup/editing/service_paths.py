@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from gossip.file_lookup import exists
 from smtp_edge.config.setting_paths import Kind, SettingPath, list_setting_paths
 from smtp_edge.config.settings import Settings
 from smtp_edge.setup.editing.accounts import Account
@@ -53,7 +54,7 @@ def find_unusable(moved: Settings, old_folder: Path, service: Account) -> list[s
 def _list_writable(state: Path) -> tuple[Path, ...]:
     """Ask systemd where the service may write, so that the operator's changes to the unit count."""
     shown = ""
-    if system_service.SYSTEMD.exists():
+    if exists(system_service.SYSTEMD):
         words = ["systemctl", "show", "--property=ProtectSystem,ReadWritePaths", ACCOUNT]
         shown = subprocess.run(words, capture_output=True, text=True, check=False).stdout
     values = dict(line.partition("=")[::2] for line in shown.splitlines())
@@ -93,7 +94,7 @@ def _find_fault(item: SettingPath, places: _Places) -> str:
         return _find_fault_of_writing(folder, places) or _find_fault_of_writing(path, places)
     try:
         needed = os.W_OK if path.is_socket() else os.R_OK
-        is_allowed = not path.exists() or _may(path, needed)
+        is_allowed = not exists(path) or _may(path, needed)
     except OSError:
         is_allowed = False
     return "" if is_allowed else f"read {path}; let the user {ACCOUNT} use it and enter the folders above it"

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from gossip.file_lookup import exists
 from smtp_edge.config.diff import compare
 from smtp_edge.config.load import load_configuration, load_sources
 from smtp_edge.config.shared_file import KEY_FILE, OWN_KEYS, OWN_SECTIONS, SHARED_FILE, Sources, make_key
@@ -31,7 +32,7 @@ def split_configuration(config: Path) -> Path:
     backup = config.with_name(config.name + BACKUP_SUFFIX)
     if before.sources.shared_path is not None:
         raise ProvisionError(f"{config} is split already: it includes {before.sources.shared_path}")
-    if taken := [file for file in (path, backup) if file.exists()]:
+    if taken := [file for file in (path, backup) if exists(file)]:
         raise ProvisionError(f"{taken[0]} exists; move it away first, nothing was changed")
     text = read_toml_text(config).removeprefix(HEADING)
     own, shared = split_text(text, is_trial=Endpoint.parse(before.gossip.listen).is_local)
@@ -45,7 +46,7 @@ def split_configuration(config: Path) -> Path:
         original = config.read_bytes()
         write_file(backup, original, like=config, config=config)
         write_file(path, restore_line_ends(original, shared).encode(), like=config, config=config)
-        if not (key := config.with_name(KEY_FILE)).exists():
+        if not exists(key := config.with_name(KEY_FILE)):
             write_file(key, make_key(), like=key, config=config)
         write_file(config.resolve(), encode_like(original, INCLUDE + own), like=config, config=config)
     except OSError as error:

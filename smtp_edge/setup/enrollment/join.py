@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from gossip.file_lookup import exists
 from gossip.pki.identity import Identity, new_key
 from smtp_edge.config.environment import list_required_variables
 from smtp_edge.config.shared_file import SHARED_FILE, Sources, read_sources
@@ -80,7 +81,7 @@ def inherit(plan: NodePlan, inheritance: Inheritance) -> NodePlan:
     plan = replace(plan, peers=inheritance.peers, peers_read_mail=inheritance.peers_read_mail)
     if inheritance.files:
         files = unpack_files(inheritance.files, plan.folder)
-        notes = [f"{plan.folder / name} exists, and was kept." for name in files if (plan.folder / name).exists()]
+        notes = [f"{plan.folder / name} exists, and was kept." for name in files if exists(plan.folder / name)]
         if names := list_required_variables(decode_toml(files[SHARED_FILE])):
             notes.append(f"{SHARED_FILE} needs these environment variables: {', '.join(names)}.")
         return replace(plan, files=files, notes=tuple(notes))
@@ -103,7 +104,7 @@ def list_missing(plan: NodePlan) -> list[str]:
 def is_member(plan: NodePlan) -> bool:
     """Return True if the plan's folder has a node's files. Raises ProvisionError if it has only some of them."""
     files = (plan.folder / "node.toml", plan.folder / "ca.crt", plan.keys / "node.crt", plan.keys / "node.key")
-    present = [path for path in files if path.exists()]
+    present = [path for path in files if exists(path)]
     if present and len(present) < len(files):
         missing = next(path for path in files if path not in present)
         raise ProvisionError(

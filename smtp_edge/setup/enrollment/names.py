@@ -13,6 +13,7 @@ from pathlib import Path
 
 from cryptography import x509
 
+from gossip.file_lookup import exists
 from gossip.pki.certificates import BACKDATE
 from gossip.pki.identity import Member
 from smtp_edge.config.text_files import TextFileError, read_text
@@ -101,7 +102,7 @@ class NodeNames:
         path = self._folder / REPLACED_FILE
         issued_at = x509.load_der_x509_certificate(member.certificate_der).not_valid_before_utc + BACKDATE
         last = None
-        lines = read_text(path).splitlines() if path.exists() else []
+        lines = read_text(path).splitlines() if exists(path) else []
         for line in lines:
             match line.split():
                 case [name, unix_s, *node_ids] if name == member.name.lower() and unix_s.isdecimal() and node_ids:

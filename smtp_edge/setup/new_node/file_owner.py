@@ -6,6 +6,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from gossip.file_lookup import is_dir
 from smtp_edge.setup.new_node.system_service import ROOT
 
 
@@ -15,7 +16,7 @@ def for_owner_of(folder: Path) -> Iterator[None]:
 
     Older files keep their owner.
     """
-    owner = folder.stat() if os.geteuid() == ROOT and folder.is_dir() else None
+    owner = folder.stat() if os.geteuid() == ROOT and is_dir(folder) else None
     if owner is None or owner.st_uid == ROOT:
         yield
         return

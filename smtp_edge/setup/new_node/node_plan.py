@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 
+from gossip.file_lookup import exists
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.values.endpoints import is_loopback
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX, NAME_PATTERN
@@ -75,7 +76,7 @@ def check_plan(plan: NodePlan) -> None:
         raise ProvisionError(f"{plan.name!r} is too long for {plan.workers} workers; choose a shorter one with --name")
     further = [number_file(Path(f"node.{kind}"), n).name for n in range(2, plan.workers + 1) for kind in ("key", "crt")]
     for path in [folder / name for folder in {plan.folder, plan.keys} for name in (*FILES, *further, *plan.files)]:
-        if path.exists():
+        if exists(path):
             raise ProvisionError(f"{path} exists; choose another folder, nothing was changed")
 
 

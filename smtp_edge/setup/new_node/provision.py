@@ -16,6 +16,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from gossip.file_lookup import exists
 from gossip.pki.identity import Authority, write_new
 from smtp_edge.config.own_address import complete_address
 from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
@@ -84,7 +85,7 @@ def write_node(plan: NodePlan, ca: bytes, identities: Sequence[tuple[bytes, byte
     try:
         for path in (folder, plan.keys):
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
-        if not (folder / "ca.crt").exists():
+        if not exists(folder / "ca.crt"):
             write_new(folder / "ca.crt", ca, mode=0o644)
         for number, (certificate, key) in enumerate(identities, 1):
             write_new(number_file(plan.keys / "node.crt", number), certificate, mode=0o644)

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 
+from gossip.file_lookup import exists, list_folder
 from smtp_edge.core.receive.listeners.listen_address import try_address
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 
@@ -60,7 +61,7 @@ def check_machine(address: str) -> None:
 
     A service waits for its address without a word. Pass "" for one that is not started now, and may get it later.
     """
-    if (CONFIGURATION / "node.toml").exists():
+    if exists(CONFIGURATION / "node.toml"):
         fix = "To replace it, see `smtpmesh docs install#start-over`"
         raise ProvisionError(f"this machine already has a node, in {CONFIGURATION}; nothing was changed. {fix}")
     try:
@@ -99,9 +100,9 @@ def _list_owners(plan: NodePlan, owner: Owner, config_name: str) -> Iterator[tup
         if not (plan.folder / name).is_symlink():
             yield plan.folder / name, me, owner.group, 0o640
         yield from ((plan.folder / parent, me, owner.group, 0o750) for parent in Path(name).parents[:-1])
-    for path in sorted(plan.keys.glob("node*.key")):
+    for path in list_folder(plan.keys, "node*.key"):
         yield path, owner.user, owner.group, 0o600
-    for path in sorted(plan.keys.glob("node*.crt")):
+    for path in list_folder(plan.keys, "node*.crt"):
         yield path, owner.user, owner.group, 0o644
     yield plan.keys, owner.user, owner.group, 0o700
     yield plan.folder, me, owner.group, 0o750
@@ -122,7 +123,7 @@ def stop_service() -> bool:
 
 def _run(command: str) -> bool:
     """Run a systemctl command, or return False if the machine has no systemd. Raises ProvisionError."""
-    if not SYSTEMD.exists():
+    if not exists(SYSTEMD):
         return False
     done = subprocess.run(command.split(), capture_output=True, text=True, check=False)
     if done.returncode != 0:

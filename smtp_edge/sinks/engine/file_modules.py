@@ -71,7 +71,7 @@ def _load_module(path: str, source: bytes) -> ModuleType:
 def _describe_failure(path: str, error: BaseException) -> str:
     """Say what went wrong in a file, and in which line."""
     text = describe_sink_error(error)
-    if isinstance(error, ModuleNotFoundError) and (Path(path).parent / f"{error.name}.py").exists():
+    if isinstance(error, ModuleNotFoundError) and os.path.exists(Path(path).parent / f"{error.name}.py"):
         text += "; files beside a sink are not imported, so keep the code in one file, or install a package"
     if _find_place(error):
         return text

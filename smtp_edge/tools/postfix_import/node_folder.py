@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from gossip.file_lookup import exists
 from gossip.pki.identity import write_new
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.shared_file import Sources, read_sources
@@ -111,4 +112,4 @@ def _choose_backup(path: Path) -> Path:
 
 
 def _is_taken(path: Path) -> bool:
-    return path.is_symlink() or path.exists()
+    return path.is_symlink() or exists(path)

@@ -32,10 +32,10 @@ def check_service_access(draft: Draft, report: ImportReport) -> None:
     groups = os.getgrouplist(ACCOUNT, account.pw_gid)
     _copy_package_keys(draft)
     for path in set(_list_paths([section.values for section in draft.sections])):
-        is_private = path.parent.name == "private" and not path.is_file()  # the socket may not exist yet
+        is_private = path.parent.name == "private" and not os.path.isfile(path)  # the socket may not exist yet
         if not (is_private or os.path.exists(path)):
             continue
-        is_file = path.is_file()
+        is_file = os.path.isfile(path)
         command = ["test", "-r" if is_file else "-w", str(path)]
         result = subprocess.run(command, user=account.pw_uid, group=account.pw_gid, extra_groups=groups, check=False)
         if result.returncode != 0:

@@ -19,6 +19,7 @@ import os
 from pathlib import Path
 
 from gossip.durable_file import read_at, write_all
+from gossip.file_lookup import is_file, list_folder
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import SPOOL
 from smtp_edge.core.queue.folder.wal_check import count_lost_commits
@@ -32,7 +33,7 @@ READY = ".ready"
 
 def find_ready(directory: Path) -> Path | None:
     """Return the database of a repair that was interrupted before its last step, or None."""
-    return next(iter(sorted(directory.glob(f"{DAMAGED}*{READY}"))), None)
+    return next(iter(list_folder(directory, f"{DAMAGED}*{READY}")), None)
 
 
 def demand_no_repair(directory: Path) -> None:
@@ -56,7 +57,7 @@ def demand_whole_log(directory: Path) -> None:
 
 def demand_fresh(directory: Path) -> None:
     """Raise StoreError if a new queue already has spool files. They belong to a database that was removed."""
-    files = [file for file in (directory / SPOOL).iterdir() if file.is_file()]
+    files = [file for file in (directory / SPOOL).iterdir() if is_file(file)]
     if files:
         count = f"{len(files)} spool file{'s' if len(files) > 1 else ''}"
         way_out = "restore the database, or run `smtpmesh queue repair --force` to begin a new one and keep the files"

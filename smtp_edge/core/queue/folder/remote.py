@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from gossip.durable_file import replace_file
+from gossip.file_lookup import exists, is_file
 from smtp_edge.core.queue.folder.layout import DATABASE, find_ready
 
 FILE = "database"
@@ -30,7 +31,7 @@ class RemoteQueue:
         """Write this record to the queue directory, unless it is there already. Raises OSError."""
         path = directory / FILE
         content = json.dumps(asdict(self)).encode()
-        if not path.exists() or path.read_bytes() != content:
+        if not exists(path) or path.read_bytes() != content:
             replace_file(path, content, mode=0o644)
 
 
@@ -58,15 +59,15 @@ COUNT_LOCAL = "SELECT (SELECT count(*) FROM entry) - (SELECT count(*) FROM entry
 def count_local_mail(directory: Path) -> int:
     """Count the undelivered messages in `queue.db`. An unreadable file counts as 1, so that it does not seem empty."""
     database = directory / DATABASE
-    if find_ready(directory) is not None:
-        return 1
-    if not database.is_file():
-        return 0
     try:
+        if find_ready(directory) is not None:
+            return 1
+        if not is_file(database):
+            return 0
         uri = f"file:{quote(str(database.absolute()))}?mode=ro"
         with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=TIMEOUT_S)) as connection:
             if not connection.execute("PRAGMA user_version").fetchone()[0]:
                 return 0  # nothing was ever stored
             return int(connection.execute(COUNT_LOCAL).fetchone()[0])
-    except sqlite3.Error:
+    except sqlite3.Error, OSError:
         return 1

@@ -16,6 +16,8 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
+from gossip.file_lookup import exists
+
 HEADER = struct.Struct(">8I")
 """The layout of the header of SQLite's log. `_Header` names the fields."""
 MAGIC = 0x377F0682
@@ -54,7 +56,7 @@ def count_lost_commits(database: Path) -> int:
     No process may have the database open. Raises OSError.
     """
     log = database.with_name(f"{database.name}-wal")
-    if not database.exists() or not log.exists() or log.stat().st_size <= HEADER.size:
+    if not exists(database) or not exists(log) or log.stat().st_size <= HEADER.size:
         return 0
     valid_frames = _count_valid_frames(database)
     with log.open("rb", buffering=0) as file:

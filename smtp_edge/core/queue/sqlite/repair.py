@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 
+from gossip.file_lookup import exists, is_file
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import INCOMING, SPOOL, create_directories, sync, sync_directory
 from smtp_edge.core.queue.folder.layout import DAMAGED, DATABASE, LOCK, PARTS, READY, DirectoryLock, find_ready
@@ -69,7 +70,7 @@ def repair(
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     """Hold the lock of a queue directory. Raises StoreError if the queue is missing, in use or in PostgreSQL."""
-    if not (directory / DATABASE).exists() and not (directory / SPOOL).exists():
+    if not exists(directory / DATABASE) and not exists(directory / SPOOL):
         raise StoreError(f"there is no queue in {directory}")
     remote = find_remote(directory)
     if remote is not None:
@@ -88,7 +89,7 @@ def _check(directory: Path) -> list[str]:
     database = directory / DATABASE
     if find_ready(directory) is not None:
         return ["an earlier repair was interrupted"]
-    if not database.exists():
+    if not exists(database):
         return ["there is no database"]
     lost = count_lost_commits(database)
     problems = [f"{lost} {LOST_COMMITS}"] if lost else []
@@ -143,7 +144,7 @@ def _open_copy(directory: Path, work: Path) -> Iterator[sqlite3.Connection]:
     """Copy the database and its log into the new folder `work`, and open the copy."""
     work.mkdir()
     for part in PARTS[:2]:  # SQLite creates the -shm file again
-        if (directory / (DATABASE + part)).exists():
+        if exists(directory / (DATABASE + part)):
             shutil.copyfile(directory / (DATABASE + part), work / (DATABASE + part))
     with contextlib.closing(sqlite3.connect(work / DATABASE)) as connection:
         yield connection
@@ -170,7 +171,7 @@ def _finish(directory: Path, folder: Path, ready: Path) -> int:
         _give_to_owner(folder / SPOOL, directory)
         file.rename(folder / SPOOL / file.name)
     for part in PARTS:
-        if (directory / (DATABASE + part)).exists():
+        if exists(directory / (DATABASE + part)):
             (directory / (DATABASE + part)).rename(folder / (DATABASE + part))
     for place in (folder, directory):  # the old log must be gone before the new database appears
         sync_directory(place)
@@ -183,7 +184,7 @@ def _find_strays(directory: Path, database: Path) -> list[Path]:
     """Return the spool files that no entry names. A start would remove them, but their entries may have been lost."""
     with contextlib.closing(sqlite3.connect(database)) as connection:
         named = find_spooled(connection)
-    return sorted(file for file in (directory / SPOOL).iterdir() if file.is_file() and file.name not in named)
+    return sorted(file for file in (directory / SPOOL).iterdir() if is_file(file) and file.name not in named)
 
 
 def _give_to_owner(path: Path, directory: Path) -> None:

@@ -20,6 +20,7 @@ from typing import Any
 
 import structlog
 
+from gossip.file_lookup import exists
 from smtp_edge.base.storage.disk_faults import FULL_ERRORS, find_fault, translate
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
@@ -281,7 +282,7 @@ class DiskReserve:
         """Reserve the space unless it is reserved already. If OSError is raised, no space is reserved."""
         if self._database is None:
             self._database = os.open(self._path.with_name(DATABASE), os.O_RDWR | os.O_CLOEXEC)
-        if self._path.exists():
+        if exists(self._path):
             return
         disk = os.statvfs(self._path.parent)
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -12,6 +12,7 @@ from pathlib import Path
 import structlog
 
 from gossip.durable_file import replace_file
+from gossip.file_lookup import exists
 
 log = structlog.get_logger()
 
@@ -30,7 +31,7 @@ class RefreshTokens:
     def get_newest(self, name: str, original: str) -> str:
         """Return the newest successor of the operator's token `original`, or that token itself. Raises OSError."""
         content = self._unsaved.get(name, "")
-        if not content and self._folder is not None and (self._folder / name).exists():
+        if not content and self._folder is not None and exists(self._folder / name):
             content = (self._folder / name).read_text("utf-8", "replace")
         digest, _, token = content.strip().partition(" ")
         return token if token and digest == _digest(original) else original

@@ -4,6 +4,7 @@ This is the only module of the import that reads files, runs `postconf` and `pos
 """
 
 import codecs
+import os
 import pwd
 import re
 import shutil
@@ -14,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from gossip.file_lookup import is_file
 from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, decode_text
 from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, Service, parse_main, parse_master
@@ -139,7 +141,7 @@ def read_copies(source: Path) -> Machine:
     """Read a copy of main.cf, of its folder, or of a tree that contains etc/postfix. Raises PostfixError."""
     source = source.resolve()
     candidates = [source / "main.cf", source / "postfix/main.cf", source / "etc/postfix/main.cf"]
-    file = next(filter(_exists, candidates), None) if source.is_dir() else source
+    file = next(filter(_exists, candidates), None) if os.path.isdir(source) else source
     if file is None:
         raise PostfixError(f"{source} has no main.cf")
     master = file.with_name("master.cf")
@@ -151,7 +153,7 @@ def read_copies(source: Path) -> Machine:
 def _read(path: Path) -> str:
     """Return the text of a file. Lines of comment may have any encoding, as for Postfix."""
     try:
-        if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+        if not is_file(path) or path.stat().st_size > FILE_BYTES_MAX:
             raise PostfixError(f"{path} is not a file of at most {FILE_BYTES_MAX // 1024**2} MiB")
         return decode_text(path.read_bytes(), COMMENT_LINE)
     except OSError as error:

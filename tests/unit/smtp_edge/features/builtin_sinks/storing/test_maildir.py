@@ -25,6 +25,7 @@ from smtp_edge.features.builtin_sinks.maildir.names import MailboxFolder, Mailbo
 from smtp_edge.features.builtin_sinks.maildir.sink import Maildir
 from smtp_edge.sinks.api import TempFail
 from smtp_edge.sinks.testing import ask
+from tests.support.parts.closed_folder import closed_folder
 from tests.unit.smtp_edge.features.builtin_sinks.storing.store_contract import (
     ANN,
     BOB,
@@ -36,6 +37,7 @@ from tests.unit.smtp_edge.features.builtin_sinks.storing.store_contract import (
     deliver,
     delivery_of,
 )
+from tests.waiting import until
 
 
 def mails_in(folder: Path) -> list[bytes]:
@@ -480,3 +482,14 @@ async def test_an_unknown_mailbox_is_refused_in_the_session(shelf: MaildirShelf)
     assert outcome.recipients == (ANN,)
     outcome = await ask(Maildir(str(shelf.root)), b"Subject: x\r\n\r\n", recipients=[EVE])
     assert outcome.reply == "550 5.1.1 no such mailbox"
+
+
+async def test_a_folder_that_may_not_be_entered_defers_its_mail_and_is_named(
+    shelf: MaildirShelf, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("smtp_edge.features.builtin_sinks.maildir.sink.REVIEW_S", 0.01)
+    with closed_folder(shelf.root / "box.test"):
+        assert isinstance(await shelf.sink.rcpt(Client("192.0.2.1"), Envelope("", ()), Recipient(ANN)), TempFail)
+        assert await codes(shelf.sink, await delivery_of("bob@box.test")) == [451]
+        assert shelf.sink.list_faults() == [f"cannot use {shelf.root}/box.test: Permission denied"]
+    await until(lambda: not shelf.sink.list_faults())
