@@ -127,3 +127,18 @@ api.Tables("pcre:{{/a/ b}}")
 assert "re2" in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=LIMIT_S)
+
+
+@pytest.mark.parametrize(
+    ("source", "like"),
+    [
+        ("^to:.*(a.{0,2}b|c.{0,2}d)x", "^to:.*x"),
+        ("^to:(.)*x", "^to:.*x"),
+        ("^to:(a|[^o]{2})+x", "^to:.*x"),
+        ("^to:[^o]*x", "^to:.*x"),
+        ("abc.*d|e.*fgh", "abc|fgh"),
+        ("a|.*", ""),
+    ],
+)
+def test_no_gap_gets_into_the_set(source: str, like: str) -> None:
+    assert pattern_filter.widen(source, verbose=False) == pattern_filter.widen(like, verbose=False)
