@@ -8,6 +8,7 @@ from itertools import islice
 
 from smtp_edge.base.smtp.bounded_parser import parse_message
 from smtp_edge.base.smtp.message_id import find_message_id
+from smtp_edge.base.smtp.transfer_encoding import decode_part
 
 READ_BYTES_MAX = 64 * 1024
 """Only this much of a report is parsed. The returned message comes last, and only its header is needed."""
@@ -79,8 +80,7 @@ def _read_header(part: email.message.Message) -> email.message.Message:
     """Return the header fields that a part contains."""
     if parts := _list_parts(part):
         return parts[0]
-    content = part.get_payload(decode=True)
-    return parse_message(content.lstrip() if isinstance(content, bytes) else b"", parts_max=0)
+    return parse_message(decode_part(part).lstrip(), parts_max=0)
 
 
 def _list_failed(status: email.message.Message) -> Iterator[Failed]:
@@ -97,8 +97,7 @@ def _list_blocks(status: email.message.Message) -> list[email.message.Message]:
     blocks = _list_parts(status)
     if status.get_content_type() == STATUS_TYPES[0] or not blocks:
         return blocks
-    rest = blocks[0].get_payload(decode=True)
-    texts = re.split(rb"\r?\n\r?\n", rest, maxsplit=RECIPIENTS_MAX) if isinstance(rest, bytes) else []
+    texts = re.split(rb"\r?\n\r?\n", decode_part(blocks[0]), maxsplit=RECIPIENTS_MAX)
     return [parse_message(text, parts_max=0) for text in texts]
 
 

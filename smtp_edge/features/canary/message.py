@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from smtp_edge.base.smtp.address_list import find_addresses
 from smtp_edge.base.smtp.bounded_parser import parse_message
+from smtp_edge.base.smtp.transfer_encoding import decode_part
 from smtp_edge.features.canary.record import Canary
 
 SUBJECT = "smtpmesh canary"
@@ -173,9 +174,8 @@ def _decode_parts(message: Message) -> Iterator[bytes]:
     for part in message.walk():
         if ENCODING in part:  # the library does not decode a part if blanks surround the value
             part.replace_header(ENCODING, str(part[ENCODING]).strip())
-        text = part.get_payload(decode=True)
-        if isinstance(text, bytes):
-            yield text
+        if not part.is_multipart():
+            yield decode_part(part)
 
 
 def _digest(host: str) -> str:

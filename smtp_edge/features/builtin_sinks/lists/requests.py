@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.smtp.bounded_parser import parse_message
 from smtp_edge.base.smtp.charsets import decode_charset
+from smtp_edge.base.smtp.transfer_encoding import decode_part
 from smtp_edge.features.builtin_sinks.lists.addresses import Role
 from smtp_edge.features.builtin_sinks.lists.posts import SUBJECT_MAX
 from smtp_edge.sinks.message.preview import strip_markup
@@ -239,8 +240,7 @@ def _read_text(parts: Sequence[email.message.Message], *, is_begun_only: bool) -
     texts = []
     left_bytes = TEXT_BYTES_MAX
     for part in chosen:
-        payload = part.get_payload(decode=True) or b""  # the last part of too many has none
-        assert isinstance(payload, bytes)
+        payload = decode_part(part)
         texts.append(_decode(part, payload[:left_bytes]))
         left_bytes -= len(payload)
         if left_bytes < 0:

@@ -29,6 +29,7 @@ from decimal import Decimal
 from typing import Any
 
 from smtp_edge.base.smtp.bounded_parser import parse_message
+from smtp_edge.base.smtp.transfer_encoding import decode_part
 
 HEADER_BYTES_MAX = 64 * 1024
 _HEADER_END = re.compile(rb"(?:^|\n)\r?\n")
@@ -119,8 +120,7 @@ def read_document(message: bytes, secret: bytes) -> bytes:
     parsed.set_payload(message[header_end.end() :])  # the parser would go through it line by line
     if parsed.get_content_type() != "application/json":
         raise Poisoned(f"it is {parsed.get_content_type()[:80]}, not application/json")
-    document = parsed.get_payload(decode=True)
-    assert isinstance(document, bytes), "it is not multipart"
+    document = decode_part(parsed)
     if not hmac.compare_digest(sign(document, secret), str(parsed.get(SIGNATURE, "")).encode()):
         raise Poisoned("its signature is missing or wrong")
     return document

@@ -183,6 +183,7 @@ async def test_only_the_last_text_part_gets_the_disclaimer_even_if_empty() -> No
     "mail",
     [
         single("Content-Type: image/png\r\nContent-Transfer-Encoding: base64\r\n", b"iVBORw0KGgo=\r\n"),
+        single("Content-Type: text/plain\r\nContent-Transfer-Encoding: base64\r\n", b"YQ==\r\nYmM=\r\n"),
         single("Content-Type: text/plain; name=a.txt\r\n", b"x\r\n"),
         single("Content-Type: text/plain\r\nContent-Disposition: attachment\r\n", b"x\r\n"),
         single("Content-Type: text/plain; charset=utf-8\r\n", b"gr\xfc\xdfe\r\n"),
