@@ -8,12 +8,11 @@ import re
 import socket
 from contextlib import suppress
 from functools import lru_cache
-from pathlib import Path
 from typing import NamedTuple
 
+from smtp_edge.base.dns.search_list import RESOLV_CONF
 from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
 
-RESOLV_CONF = Path("/etc/resolv.conf")
 THIS_MACHINE = "127.0.0.1"
 SERVERS_MAX = 3
 """The C library ignores further `nameserver` lines (MAXNS)."""
