@@ -11,6 +11,7 @@ from typing import NamedTuple, Self
 
 HEALTH = "smtpmesh health --everywhere"
 TEST_HOST = "smtpmesh send YOUR-ADDRESS --via {}"
+LARGE_HELLO = "a firewall may stall the large TLS greeting of OpenSSL 3.5: smtpmesh docs routing#a-host-that-hangs"
 _SEE_DETAILS = f"See the details: {HEALTH}"
 _FIX_ACCOUNT = f"Fix what the reply names or ask the provider. Then run smtpmesh reload, and test: {TEST_HOST}"
 _ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"

@@ -14,7 +14,7 @@ from typing import Any
 from gossip.limited_file import read_limited
 from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
 from gossip.pki.identity import as_file
-from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
+from smtp_edge.base.runtime.tls_context import ClientContext, add_certificate, create_client_context
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.config.logins import Account
 from smtp_edge.config.settings import Settings
@@ -69,7 +69,7 @@ class CredentialFiles:
         watched: Watched[Login] | None = self._watched.get((Login, path, host))
         return Login(None, read_password(path)) if watched is None else watched.value
 
-    def create_context(self, ca: Path | None) -> ssl.SSLContext:
+    def create_context(self, ca: Path | None) -> ClientContext:
         """Create a TLS context that trusts the authorities in `ca`, or else those of the system. Raises OSError."""
         return _trust(ca, self.find(_read_authorities, ca)) if ca else create_client_context()
 
@@ -145,7 +145,7 @@ def _read_certificate(certificate: Path, key: Path | None) -> bytes:
     return pem
 
 
-def _trust(ca: Path, pem: bytes) -> ssl.SSLContext:
+def _trust(ca: Path, pem: bytes) -> ClientContext:
     with as_file(pem) as copy:
         return create_client_context(ca, copy=copy)
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.base.runtime.tls_context import find_bundle
 from smtp_edge.config.settings import SmartHostSettings
 from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, read_text
 from smtp_edge.core.send.credential_files import CredentialFiles
@@ -52,13 +53,22 @@ class AwsKeys:
     def _ask_botocore(self) -> Credentials:
         """Return the keys that botocore finds, which it renews when they expire. Blocks, and raises ValueError."""
         try:
-            self._role = self._role or importlib.import_module("botocore.session").Session().get_credentials()
+            self._role = self._role or _open_session().get_credentials()
             keys = self._role and self._role.get_frozen_credentials()
         except Exception as error:  # its many sources of keys raise unrelated exceptions
             raise ValueError(f"botocore finds no keys: {error}") from error
         if keys is None:
             raise ValueError("botocore finds no keys")
         return Credentials(keys.secret_key, keys.access_key, keys.token or "")
+
+
+def _open_session() -> Any:
+    """Return a session of botocore. Unless told otherwise, it trusts the system's authorities instead of its own."""
+    session = importlib.import_module("botocore.session").Session()
+    is_chosen = session.get_config_variable("ca_bundle") or "REQUESTS_CA_BUNDLE" in os.environ
+    if not is_chosen and (bundle := find_bundle()):
+        session.set_config_variable("ca_bundle", bundle)
+    return session
 
 
 def read_keys(path: Path) -> Credentials:

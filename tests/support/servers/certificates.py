@@ -51,6 +51,7 @@ def issue(
     *,
     names: tuple[str, ...] = (),
     addresses: tuple[str, ...] = (),
+    mailboxes: tuple[str, ...] = (),
     ca: bool = False,
     begins: datetime = NOW - DAY,
     ends: datetime = NOW + DAY,
@@ -86,7 +87,8 @@ def issue(
             False,
         )
         builder = builder.add_extension(x509.KeyUsage(key_cert_sign=True, **bits), critical=True)
-    if others := [*map(x509.DNSName, names), *(x509.IPAddress(ip_address(each)) for each in addresses)]:
+    numbers = (x509.IPAddress(ip_address(each)) for each in addresses)
+    if others := [*map(x509.DNSName, names), *numbers, *map(x509.RFC822Name, mailboxes)]:
         builder = builder.add_extension(x509.SubjectAlternativeName(others), critical=False)
     if usage is not None and not ca:
         builder = builder.add_extension(x509.ExtendedKeyUsage([usage]), critical=False)

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from smtp_edge.base.runtime.task_variables import setting
+from smtp_edge.base.runtime.tls_context import CheckedTls
 from smtp_edge.core.send.tls.policy import Level, TlsDemand
 
 LIFETIME_S = 3600.0
@@ -27,7 +28,7 @@ class TlsEndpoint(NamedTuple):
     demand: TlsDemand
 
 
-class ResumingTls(ssl.SSLObject):
+class ResumingTls(CheckedTls):
     """An SSL object that tries to resume the TLS session given to the context manager `offering`.
 
     It is needed because neither asyncio nor uvloop has an argument for the session to resume.

@@ -1,19 +1,23 @@
 """A private authority is trusted alike under every Python, and a file that cannot be used is named with the cause."""
 
 import asyncio
+import errno
 import re
 import ssl
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
-from gossip.pki.identity import IdentityError, TrustBundle
+from gossip.pki.identity import IdentityError, TrustBundle, as_file
+from smtp_edge.base.runtime import tls_context
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.core.send.credential_files import CredentialFiles
 from smtp_edge.features.builtin_sinks.dkim import load_key
 from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
+from smtp_edge.setup.preflight import _warn_authorities
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from tests.repository.monitoring_files import ROOT
 from tests.support.servers.certificates import issue, server_context
@@ -68,6 +72,27 @@ def test_a_key_that_cannot_be_used_is_named(tmp_path: Path, cause: str) -> None:
         key.write_bytes(contents[cause])
     with pytest.raises(OSError, match=re.escape(f"{key} {cause}")):
         add_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pair.write(tmp_path / "host.pem"), key)
+
+
+@pytest.mark.parametrize("has_bundle", [True, False])
+def test_a_python_without_authorities_finds_those_of_the_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_bundle: bool
+) -> None:
+    (tmp_path / "bundle").write_bytes(issue("root", ca=True).pem)
+    paths = ssl.get_default_verify_paths()._replace(cafile=None, capath=None)
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
+    monkeypatch.setattr(ssl.SSLContext, "set_default_verify_paths", lambda _: None)
+    monkeypatch.setattr(tls_context, "BUNDLES", [str(tmp_path / "missing"), *[str(tmp_path / "bundle")] * has_bundle])
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    assert ["trusts no CA" in text for text in _warn_authorities()] == [True] * (not has_bundle)
+
+
+def test_a_full_shared_memory_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    monkeypatch.setattr("os.posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(OSError, match=r"space in /dev/shm .*: No space left"), as_file(b"key"):
+        pass
 
 
 @pytest.mark.slow
