@@ -4,8 +4,6 @@ import contextlib
 import os
 from pathlib import Path
 
-from gossip.file_lookup import exists
-
 
 def replace_file(path: Path, content: bytes, *, mode: int, owner: tuple[int, int] | None = None) -> None:
     """Replace a file atomically and durably. Raises OSError.
@@ -42,7 +40,7 @@ def remove_file(path: Path) -> None:
 
 def create_folder(folder: Path) -> None:
     """Create a private folder and its parents durably, unless they exist. Raises OSError."""
-    missing = [path for path in (folder, *folder.parents) if not exists(path)]
+    missing = [path for path in (folder, *folder.parents) if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     for path in missing:
         sync_folder(path.parent)

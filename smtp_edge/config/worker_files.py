@@ -6,7 +6,7 @@ This module imports little, so that commands that need only these names start qu
 import re
 from pathlib import Path
 
-from gossip.file_lookup import list_folder
+from smtp_edge.config.file_lookup import list_folder
 from smtp_edge.config.values.endpoints import Endpoint
 
 FOLDER = "worker-"

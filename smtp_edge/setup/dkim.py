@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_public_key,
 )
 
-from gossip.file_lookup import exists
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.presets import find_provider
 from smtp_edge.config.providers import Provider
 from smtp_edge.config.routes import lets_clients_relay

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from gossip.durable_file import replace_file
-from gossip.file_lookup import exists
 from gossip.pki.expiry import is_due
 from gossip.pki.identity import Authority
 from gossip.status import MemberState
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.base.runtime.tls_context import create_client_context
+from smtp_edge.config.file_lookup import exists
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")

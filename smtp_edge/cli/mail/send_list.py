@@ -11,11 +11,11 @@ from pathlib import Path
 
 import click
 
-from gossip.file_lookup import is_file
 from gossip.limited_file import read_limited
 from router.addresses import canonical_address
 from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNREACHABLE, fail
 from smtp_edge.cli.shared.tables import count_of
+from smtp_edge.config.file_lookup import is_file
 from smtp_edge.config.text_files import COMMENT_LINE, MESSAGE_BYTES_MAX, TextFileError, read_text
 from smtp_edge.tools.archive_files import ArchivedEnvelope, split_envelope
 from smtp_edge.tools.resend_journal import Journal, State, find_journal, open_journal

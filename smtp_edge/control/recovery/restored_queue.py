@@ -26,9 +26,9 @@ from typing import Protocol
 import structlog
 
 from gossip.durable_file import create_folder, remove_file, sync_folder
-from gossip.file_lookup import exists
 from gossip.transport.recall import Recalled
 from smtp_edge.base.storage.errors import StoreError, StoreFull
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import (
     Claim,

@@ -20,9 +20,9 @@ from typing import ClassVar, NamedTuple
 import msgspec
 
 from gossip.durable_file import replace_file
-from gossip.file_lookup import exists
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.config.file_lookup import exists
 
 PAGE_COUNT = 1000
 """The most facts that are read at once. The event loop needs a few milliseconds for them."""

@@ -16,11 +16,11 @@ import msgspec
 import structlog
 
 from gossip.durable_file import write_all
-from gossip.file_lookup import exists
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
 from smtp_edge.base.storage.spool import sync, sync_directory
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.features.senders.ledger import Ledger, Row
 
 log = structlog.get_logger()

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gossip.file_lookup import exists
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.setting_paths import Kind, SettingPath, list_setting_paths
 from smtp_edge.config.settings import Settings
 from smtp_edge.setup.editing.accounts import Account

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from gossip.file_lookup import exists
 from smtp_edge.config.diff import compare
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.load import load_configuration, load_sources
 from smtp_edge.config.shared_file import KEY_FILE, OWN_KEYS, OWN_SECTIONS, SHARED_FILE, Sources, make_key
 from smtp_edge.config.toml_file import read_toml_text

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from gossip.file_lookup import exists
 from gossip.pki.identity import Identity, new_key
 from smtp_edge.config.environment import list_required_variables
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.shared_file import SHARED_FILE, Sources, read_sources
 from smtp_edge.config.toml_file import ConfigurationError, decode_toml
 from smtp_edge.config.values.endpoints import is_loopback

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from cryptography import x509
 
-from gossip.file_lookup import exists
 from gossip.pki.certificates import BACKDATE
 from gossip.pki.identity import Member
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.text_files import TextFileError, read_text
 
 FILE = "issued-names"

@@ -6,7 +6,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from gossip.file_lookup import is_dir
+from smtp_edge.config.file_lookup import is_dir
 from smtp_edge.setup.new_node.system_service import ROOT
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 
-from gossip.file_lookup import exists
 from smtp_edge.base.monitoring.error_text import ExplainedError
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.values.endpoints import is_loopback
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX, NAME_PATTERN
 from smtp_edge.config.worker_files import number_file

@@ -16,8 +16,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from gossip.file_lookup import exists
 from gossip.pki.identity import Authority, write_new
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.own_address import complete_address
 from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
 from smtp_edge.config.toml_file import ConfigurationError, decode_toml, parse_toml, read_toml_text

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 
-from gossip.file_lookup import exists, list_folder
+from smtp_edge.config.file_lookup import exists, list_folder
 from smtp_edge.core.receive.listeners.listen_address import try_address
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 

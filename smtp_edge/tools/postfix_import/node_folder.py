@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from gossip.file_lookup import exists
 from gossip.pki.identity import write_new
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.shared_file import Sources, read_sources
 from smtp_edge.setup.new_node.file_owner import for_owner_of

@@ -19,9 +19,9 @@ import os
 from pathlib import Path
 
 from gossip.durable_file import read_at, write_all
-from gossip.file_lookup import is_file, list_folder
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import SPOOL
+from smtp_edge.config.file_lookup import is_file, list_folder
 from smtp_edge.core.queue.folder.wal_check import count_lost_commits
 
 DATABASE = "queue.db"

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from gossip.durable_file import replace_file
-from gossip.file_lookup import exists, is_file
+from smtp_edge.config.file_lookup import exists, is_file
 from smtp_edge.core.queue.folder.layout import DATABASE, find_ready
 
 FILE = "database"

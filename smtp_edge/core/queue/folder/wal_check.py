@@ -16,7 +16,7 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.file_lookup import exists
+from smtp_edge.config.file_lookup import exists
 
 HEADER = struct.Struct(">8I")
 """The layout of the header of SQLite's log. `_Header` names the fields."""

@@ -19,9 +19,9 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 
-from gossip.file_lookup import exists, is_file
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import INCOMING, SPOOL, create_directories, sync, sync_directory
+from smtp_edge.config.file_lookup import exists, is_file
 from smtp_edge.core.queue.folder.layout import DAMAGED, DATABASE, LOCK, PARTS, READY, DirectoryLock, find_ready
 from smtp_edge.core.queue.folder.remote import find_remote
 from smtp_edge.core.queue.folder.wal_check import count_lost_commits

@@ -20,9 +20,9 @@ from typing import Any
 
 import structlog
 
-from gossip.file_lookup import exists
 from smtp_edge.base.storage.disk_faults import FULL_ERRORS, find_fault, translate
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
+from smtp_edge.config.file_lookup import exists
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.sql.changes import Change

@@ -12,7 +12,7 @@ from pathlib import Path
 import structlog
 
 from gossip.durable_file import replace_file
-from gossip.file_lookup import exists
+from smtp_edge.config.file_lookup import exists
 
 log = structlog.get_logger()
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.file_lookup import is_file
+from smtp_edge.config.file_lookup import is_file
 from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, decode_text
 from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, Service, parse_main, parse_master

@@ -29,7 +29,8 @@ def test_text_that_was_encoded_in_pieces_is_decoded_whole(texts: list[bytes], st
     ],
 )
 def test_a_part_loses_its_encoding(encoding: bytes, body: bytes, text: bytes) -> None:
-    assert decode_part(parse_message(b"Content-Transfer-Encoding: %s\r\n\r\n%s" % (encoding, body))) == text
+    part = parse_message(b"Content-Transfer-Encoding: %s\r\n\r\n%s" % (encoding, body))
+    assert [decode_part(part), decode_part(part)] == [text, text]
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from smtp_edge.base.tables import watched_list
 from smtp_edge.base.tables.lookup import Tables
 from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
-from smtp_edge.features.builtin_sinks.recipients import Recipients
+from smtp_edge.features.builtin_sinks.recipients.sink import Recipients
 from smtp_edge.setup.file_watcher import FileWatcher
 from smtp_edge.sinks.engine.chain import Binding
 from smtp_edge.sinks.testing import CLIENT, ask

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import smtp_edge
-from gossip.file_lookup import exists, is_dir, is_file, list_folder
+from smtp_edge.config.file_lookup import exists, is_dir, is_file, list_folder
 from smtp_edge.core.queue.folder.remote import count_local_mail
 from smtp_edge.features.copies.kept_queue import count_kept_messages
 from tests.support.parts.closed_folder import closed_folder
