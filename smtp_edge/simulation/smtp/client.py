@@ -320,7 +320,7 @@ class ModelledClient:
                 OutcomeKind.IN_DOUBT, reason=str(waits.left or f"final dot: {reply}"), silence=waits.left
             )
         took_s = loop.time() - began
-        if waits.patience is not None:
+        if waits.patience is not None and not job.verdict_delay_s:
             waits.patience.note_message(envelope_s, took_s - envelope_s)
         replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
         return _read_reply(server.hop, reply, "final dot", replies, took_s)

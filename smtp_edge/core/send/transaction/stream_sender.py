@@ -88,6 +88,8 @@ class StreamSender:
             return False
         if data.inline is None or len(job.prefix) + data.size_bytes > self._bytes_max or not fits(job.envelope):
             return False
+        if job.verdict_delay_s:  # its refusal would be fetched by a repeat, which the peer stores
+            return False
         if job.transfer is None or not job.is_own() or not self.connection.stream.is_open:
             return False
         self.connection.stream.write_soon(build_frame(job.envelope, job.transfer, job.prefix + data.inline), job.is_own)

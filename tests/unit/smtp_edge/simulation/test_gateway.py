@@ -4,6 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from router.decision import PEER, Hop
+from router.links.measured_link import MeasuredLink
 from smtp_edge.control.health.doubted_mail import UNTESTED_S
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.testing.faults import Stage
@@ -146,3 +148,52 @@ def test_forwarded_mail_of_strangers_does_not_slow_down_direct_delivery() -> Non
         mesh.run(7)
         assert mesh.delivered == 6
         assert max(list_delays_s(mesh)) < 1
+
+
+def get_link(mesh: Mesh, peer: str) -> MeasuredLink:
+    return mesh.relays["front"].engine.link(Hop(PEER, mesh.relays[peer].node_id))
+
+
+def add_front(mesh: Mesh, *, hops: int, delay_s: float) -> None:
+    """Put the relay `front` so many transfers before `a`, whose store needs `delay_s` to refuse an unknown user."""
+    mesh.relay("front")
+    if hops == 2:
+        mesh.relay("middle")
+        mesh.apart("front", "a")
+    mesh.answer("store", HostReply(550, recipient="bad@*"))
+    mesh.hang("store", "rcpt", recipient="bad@*", delay_s=delay_s)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("hops", "delay_s", "accepted"), [(1, 5, 0), (2, 5, 0), (1, 8.5, 0), (2, 8.5, 1)])
+def test_each_later_relay_waits_a_second_less_for_a_slow_refusal(
+    mesh: Mesh, hops: int, delay_s: float, accepted: int
+) -> None:
+    add_front(mesh, hops=hops, delay_s=delay_s)
+    mesh.load("front", rate_mps=1, since=3, until=4.5, even=True, recipient="bad@example.org", stranger=True)
+    mesh.run(3)
+    for _ in range(24):
+        assert get_link(mesh.run(0.5), "middle" if hops == 2 else "a").is_healthy
+    assert (mesh.ledger.offered, mesh.accepted, mesh.bounced) == (1, accepted, accepted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [10, 200])
+def test_strangers_who_wait_for_a_slow_store_leave_the_link_to_own_mail(mesh: Mesh, count: int) -> None:
+    add_front(mesh, hops=1, delay_s=5)
+    mesh.load("front", rate_mps=10 * count, since=3, until=3.1, even=True, recipient="bad@example.org", stranger=True)
+    mesh.load("front", rate_mps=4, since=2, until=12, even=True, domain="example.net")
+    mesh.run(15)
+    assert mesh.delivered >= 39
+    assert max(list_delays_s(mesh)) < 1.5
+
+
+@pytest.mark.slow
+def test_a_peer_that_hangs_is_noticed_although_a_stranger_awaits_it(mesh: Mesh) -> None:
+    mesh.relay("front")
+    mesh.hang("a", "dot", since=2, until=40, keeps=False)
+    mesh.load("front", rate_mps=1, since=3, until=4.5, even=True, stranger=True)
+    link = get_link(mesh.run(20), "a")
+    assert not link.is_healthy
+    mesh.run(100)
+    assert (mesh.delivered, link.open_count) == (1, 0)
