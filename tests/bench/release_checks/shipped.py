@@ -53,6 +53,8 @@ PROGRAMS = {
 }
 SYSTEM = ("systemd", "systemd-sysv", "dbus", "python3-venv", "procps", "iproute2")
 """The packages of the machine on which ours are installed. Debian's Python is for the last release."""
+FORMER_PYTHON = "/opt/former-python"
+"""A second installation of Python, which a trial removes."""
 LAST_RELEASE = f"release-{RELEASES[-1]}"
 """The folder in the cache with the `source`, the `packages` and the `wheels` of the last release."""
 CONTAINERS_CONF = """[containers]
@@ -231,18 +233,20 @@ def try_debian(build: Build) -> None:
     with boot(build) as server:
         try_installer(server, installer)
     with boot(build) as server:
-        server.run(f"PIP_NO_INDEX=1 PIP_FIND_LINKS={last}/wheels /usr/bin/python3 {last}/source/deploy/install.py")
-        try_next_python(server, installer.replace("/usr/bin/python3", "python3"))
+        server.run(f"cp -a {release.OWN_PYTHON} {FORMER_PYTHON}")
+        python = f"{FORMER_PYTHON}/bin/python3"
+        server.run(f"PIP_NO_INDEX=1 PIP_FIND_LINKS={last}/wheels {python} {last}/source/deploy/install.py")
+        try_next_python(server, installer)
 
 
 def try_without_python(server: Server, packages: Path) -> None:
     """Try to upgrade the package of a server that lacks the new one's Python."""
     version = server.run("smtpmesh version")
-    server.run(f"mv {release.OWN_PYTHON} /opt/absent")
+    server.run("mv /usr/local/bin /opt/absent")  # only the command, because the installed release needs its Python
     said = server.run(f"! {APT} {packages}/smtpmesh_*.deb 2>&1")
     check("without its Python, the package says so", "smtpmesh needs python3" in said)
     check("the installed one stays", server.run("smtpmesh version") == version and server.count_waiting() == 2)
-    server.run(f"mv /opt/absent {release.OWN_PYTHON}")
+    server.run("mv /opt/absent /usr/local/bin")
 
 
 def try_installer(server: Server, installer: str) -> None:
@@ -273,7 +277,7 @@ def try_installer(server: Server, installer: str) -> None:
 def try_next_python(server: Server, installer: str) -> None:
     """Replace the Python of a service that has waiting mail, as a new release of Linux does, and install again."""
     server.create_node()
-    server.run("apt-get purge -y -qq 'python3*' 'libpython3*' && ! test -e /usr/bin/python3")
+    server.run(f"rm -r {FORMER_PYTHON}")
     server.run("! systemctl restart smtpmesh")
     check("without its Python, the service cannot start", not is_listening(25))
     server.run(installer)
