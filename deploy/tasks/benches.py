@@ -21,7 +21,7 @@ def bench(arguments: list[str]) -> int:
     if arguments[0] not in modules:
         return fail(f"there is no bench named {arguments[0]}\n\n{describe_benches()}")
     environment.prepare([RUN_LOCK, DEV_LOCK])
-    return shell.call([PYTHON, "-m", modules[arguments[0]], *arguments[1:]])
+    return shell.become([PYTHON, "-m", modules[arguments[0]], *arguments[1:]])
 
 
 def list_benches(kind: str) -> list[str]:

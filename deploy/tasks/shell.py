@@ -32,6 +32,13 @@ def call(words: list[str], output: IO[str] | None = None) -> int:
         return INTERRUPTED
 
 
+def become(words: list[str]) -> int:
+    """Replace this process with a command in the checkout, so that the command gets its signals and can answer them."""
+    sys.stdout.flush()
+    os.chdir(ROOT)
+    os.execve(words[0], words, build_variables())
+
+
 def call_each(commands: Iterable[list[str]]) -> int:
     """Run commands, also after one has failed. Return the first exit code that is not 0."""
     first = 0

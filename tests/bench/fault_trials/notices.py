@@ -67,19 +67,18 @@ the mail, 1 to 5 % is bad, and all hosts refuse it alike, in known or unknown wo
 One excuse is counted, because an outage looks the same: nothing has passed at a node since a refusal that does not
 blame the message, or since the third refusal in a row.
 
-The exit status is 1 if anything is wrong.
+The exit status is 1 if anything is wrong. Finished days are saved. After a signal the bench prints their summary, and
+the same command continues.
 """
 
 import argparse
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import spread
-from tests.bench.lab.runs import hush
+from tests.bench.lab.saved_runs import SavedRuns, report_stop
 from tests.support.simulation.application_days import APPLICATION_FAULTS, ApplicationDay, play_application_day
 from tests.support.simulation.bad_mail_days import OrdinaryDay, play_ordinary_day
 from tests.support.simulation.node_days import NODE_FAULTS, NodeDay, play_calm_cluster, play_node_day
@@ -107,35 +106,45 @@ def summarize_ordinary(days: Sequence[OrdinaryDay]) -> str:
     return "\n".join(lines)
 
 
-def check_ordinary_days(options: argparse.Namespace) -> int:
-    with ProcessPoolExecutor(options.jobs, initializer=hush) as pool:
-        days = list(pool.map(play_ordinary_day, options.seeds))
-    for seed, day in zip(options.seeds, days, strict=True):
+def play_days(name: str, play_one: Callable, options: argparse.Namespace, *arguments: str) -> list:
+    """Play the day of each seed until a signal comes, and print the wrong ones. Return the days that have ended."""
+    runs = [(seed, *arguments) for seed in options.seeds]
+    days = []
+    for (seed, *_), day in SavedRuns(name).play(play_one, runs, options.jobs):
+        days.append(day)
         if day.mistakes or options.show:
-            print(f"seed {seed}: {day.describe()}")
+            print(f"seed {seed}: {day.describe()}", flush=True)
+    return days
+
+
+def conclude(days: Sequence, options: argparse.Namespace) -> int:
+    """Print and return how many days are wrong. Exit if a signal has stopped the bench."""
     wrong = sum(bool(day.mistakes) for day in days)
-    print(summarize_ordinary(days))
     print(f"{wrong} of {len(days)} days are wrong")
-    return int(bool(wrong))
+    if len(days) < len(options.seeds):
+        sys.exit(report_stop(len(days), len(options.seeds)))
+    return wrong
 
 
-def check_days(play_one: Callable[[int], Day | NodeDay | ApplicationDay], options: argparse.Namespace) -> int:
+def check_ordinary_days(options: argparse.Namespace) -> int:
+    days = play_days("ordinary-days", play_ordinary_day, options)
+    print(summarize_ordinary(days))
+    return int(bool(conclude(days, options)))
+
+
+def check_days(name: str, play_one: Callable[..., Day | NodeDay | ApplicationDay], options: argparse.Namespace) -> int:
     """Play the day of each seed, print the wrong ones and a summary, and return how many are wrong."""
-    wrong = 0
+    days = play_days(name, play_one, options, options.fault)
     counts: Counter[int] = Counter()
     silent: Counter[str] = Counter()
     told_after_s: list[float] = []
-    with ProcessPoolExecutor(options.jobs, initializer=hush) as pool:
-        for seed, day in zip(options.seeds, pool.map(play_one, options.seeds), strict=True):
-            wrong += bool(day.mistakes)
-            notices = day.posts if isinstance(day, ApplicationDay) else day.letters
-            counts[sum(letter.arrives_at is not None for letter in notices)] += 1
-            if not (day.letters or day.posts):
-                silent[day.excuse or "no reason"] += 1
-            if isinstance(day, ApplicationDay) and day.told_after_s is not None:
-                told_after_s.append(day.told_after_s)
-            if day.mistakes or options.show:
-                print(f"seed {seed}: {day.describe()}", flush=True)
+    for day in days:
+        notices = day.posts if isinstance(day, ApplicationDay) else day.letters
+        counts[sum(letter.arrives_at is not None for letter in notices)] += 1
+        if not (day.letters or day.posts):
+            silent[day.excuse or "no reason"] += 1
+        if isinstance(day, ApplicationDay) and day.told_after_s is not None:
+            told_after_s.append(day.told_after_s)
     print("days by their number of notices:", ", ".join(f"{count}: {counts[count]}" for count in sorted(counts)))
     for excuse, count in silent.most_common():
         print(f"{count} days without a notice: {excuse}")
@@ -145,8 +154,7 @@ def check_days(play_one: Callable[[int], Day | NodeDay | ApplicationDay], option
         print(
             f"minutes from the fifth failed message to the first notice: {spread(minutes, digits=0)}; {late} above 20"
         )
-    print(f"{wrong} of {len(options.seeds)} days are wrong")
-    return wrong
+    return conclude(days, options)
 
 
 def main() -> int:
@@ -174,10 +182,10 @@ def main() -> int:
         return int(bool(calm.titles or calm.at_spare))
     wrong = 0
     if not (options.applications or options.fault in APPLICATION_FAULTS):
-        wrong += check_days(partial(play, name=options.fault), options)
+        wrong += check_days("days", play, options)
     if options.fault in ("", *APPLICATION_FAULTS):
         print("the days of the applications:")
-        wrong += check_days(partial(play_application_day, name=options.fault), options)
+        wrong += check_days("application-days", play_application_day, options)
     return int(bool(wrong))
 
 

@@ -1,29 +1,31 @@
 """The rows of `bench scorecard`. As a program, it plays some of them with the smtpmesh that Python finds first.
 
-It reads a JSON list of pairs of a row and a seed, and prints a list of their figures. A row that this simulator lacks a
-feature for gets null.
+It reads a JSON list of pairs of a row and a seed, and saves their figures for the source in the folder that its
+argument names. A row that this simulator lacks a feature for gets None.
 """
 
+import hashlib
 import inspect
 import itertools
 import json
 import math
 import statistics
 import sys
-from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from smtp_edge.simulation import Mesh
 from tests.bench.lab import rule_scenarios
 from tests.bench.lab.figures import percentile
 from tests.bench.lab.rule_figures import measure
-from tests.bench.lab.runs import hush
+from tests.bench.lab.saved_runs import SavedRuns
 from tests.laws.drawing import draw_setup
 from tests.laws.playing import DRAIN_MAX_S, play
 from tests.laws.setups import COMMON_SENDER, NODES, TAGGED_SENDER, Fault, Habit, Provider, Setup, Stream, Trouble
 
+BENCH = "scorecard"
 HEALTH_EVERY_S = 5
 LAYOUTS = {"alone": None, "backup": "backup", "two_costs": "costlier"}
 """The tier of the second provider, if there is one."""
@@ -156,7 +158,24 @@ def play_row(row: str, seed: int) -> Figures | None:
     return None
 
 
+def compute_row_digests(rows: Iterable[str]) -> dict[str, str]:
+    """Return a digest of each row's set-up. It stays the same when set-ups get a further field with a default."""
+    chosen = list_rows()
+    digests = {}
+    for row in rows:
+        setup = draw_setup(int(row.removeprefix(DRAWN))) if row.startswith(DRAWN) else chosen[row].args[0]
+        text = inspect.getsource(setup) if callable(setup) else repr(_leave_out_defaults(setup))
+        digests[row] = hashlib.sha256(text.encode()).hexdigest()[:12]
+    return digests
+
+
+def _leave_out_defaults(value: object) -> object:
+    if is_dataclass(value):
+        items = ((field, getattr(value, field.name)) for field in fields(value))
+        return {field.name: _leave_out_defaults(item) for field, item in items if item != field.default}
+    return [_leave_out_defaults(item) for item in value] if isinstance(value, tuple) else value
+
+
 if __name__ == "__main__":
-    with ProcessPoolExecutor(initializer=hush) as pool:
-        runs = [pool.submit(play_row, row, seed) for row, seed in json.load(sys.stdin)]
-        json.dump([run.result() for run in runs], sys.stdout)
+    for _ in SavedRuns(BENCH, Path(sys.argv[1])).play(play_row, list(map(tuple, json.load(sys.stdin)))):
+        pass

@@ -10,17 +10,18 @@ known cause excuses more than its record in `tests/laws/causes.py`. The same see
 The check `ordinary` plays days without faults, with mail for up to 2,000 recipients or a backlog of several days at a
 quota. The law `bounces` plays a provider's caps and outages in any words. It also prints how many good recipients have
 bounced under each of its exceptions, and how long the bounces of bad mail have taken on those days.
+
+Finished seeds are saved. After a signal the bench prints their summary, and the same command continues.
 """
 
 import argparse
 import math
 import sys
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
 
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import spread, table
-from tests.bench.lab.runs import hush
+from tests.bench.lab.saved_runs import SavedRuns, report_stop
 from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES, list_excesses
 from tests.laws.excuses import EXCUSES
 from tests.laws.hard_days import BAD_REPLIES, EXCEPTIONS
@@ -90,20 +91,22 @@ def main() -> int:
         parser.error(f"there is no law {unknown.pop()!r}; there are: {', '.join(CHECKS)}")
     drawn = [] if arguments.calm else [troubles[name] for name in arguments.only or troubles]
     verdicts: dict[str, dict[int, Verdict]] = {law: {} for law in arguments.laws or CHECKS}
-    with ProcessPoolExecutor(initializer=hush) as pool:
-        runs = {(law, seed): pool.submit(check, law, seed, drawn) for law in verdicts for seed in arguments.seeds}
-        for (law, seed), run in runs.items():
-            verdict = run.result()
-            verdicts[law][seed] = verdict
-            if verdict.breach:
-                print(f"{law} {seed}: {verdict.breach}\n", flush=True)
+    runs = [(law, seed, tuple(drawn)) for law in verdicts for seed in arguments.seeds]
+    saved = SavedRuns("laws")
+    for (law, seed, _), verdict in saved.play(check, runs):
+        verdicts[law][seed] = verdict
+        if verdict.breach:
+            print(f"{law} {seed}: {verdict.breach}\n", flush=True)
+    verdicts = {law: dict(sorted(by_seed.items())) for law, by_seed in verdicts.items()}
     print(summarize(verdicts))
     if BOUNCES in verdicts:
         print(f"\n{summarize_bounces(verdicts[BOUNCES])}")
     fixed = parse_seeds(FIXED_SEEDS) if len(drawn) == len(Trouble) else ()
-    known = {f"{law} {seed}": verdicts[law][seed].known for law, seed in runs if seed in fixed}
+    known = {f"{law} {seed}": verdicts[law][seed].known for law in verdicts for seed in verdicts[law] if seed in fixed}
     excesses = list(list_excesses(known))
     print(*excesses, sep="\n")
+    if saved.was_stopped:
+        return report_stop(sum(map(len, verdicts.values())), len(runs))
     is_broken = any(verdict.breach for by_seed in verdicts.values() for verdict in by_seed.values())
     return int(is_broken or bool(excesses))
 

@@ -10,14 +10,18 @@ Chosen rows miss what nobody has thought of, so the rows drawn/NUMBER are set-up
 They are compared only with the last of the releases. Give `--drawn` new numbers to search further.
 
 The command prints the figures that have changed beyond the spread of the seeds. It exits with 1 if one has become worse
-and is not listed with its reason in `scorecard_losses.toml`. A row that an earlier simulator cannot play is compared
-with its figures in `scorecard_first.json`, which `--store` writes when the row is new. The figures of a commit are kept
-below `.venv`, so a second run takes half as long.
+and is not listed with its reason in `scorecard_losses.toml`.
+
+The figures of the last releases are committed in `scorecards`. Two of their rows are replayed, and if these differ, as
+after a new Python, all are. A new or changed row is replayed too, and `--store` adds it to the files. If the earlier
+simulator cannot play it, its present figures are stored instead.
+
+Finished rows are saved. After a signal the bench compares those, and the same command continues.
 """
 
 import argparse
-import hashlib
 import json
+import random
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,49 +32,67 @@ import msgspec
 
 from deploy.version import ROOT, git
 from tests.bench.benchmarks.optimum import parse_seeds
-from tests.bench.lab import rule_figures, rule_scenarios, scorecard_rows
+from tests.bench.lab import scorecard_rows
 from tests.bench.lab.figures import spread, table
+from tests.bench.lab.saved_runs import SavedRuns, compute_digest, raise_on_signals, report_stop
 from tests.bench.lab.scorecard_changes import Loss, find_change, find_reason, parse_losses
-from tests.laws import drawing, playing, setups
-from tests.support.processes.releases import PACKAGES, RELEASES, from_release, unpack_release
+from tests.bench.lab.scorecard_files import Figures, StoredRow, read_card, write_card
+from tests.support.processes.releases import RELEASES, from_release, unpack_release
 
 SEEDS = (1, 2, 3)
 DRAWN_NUMBERS = "1-40"
-FIRST_FIGURES = Path(__file__).with_name("scorecard_first.json")
 LOSSES = Path(__file__).with_name("scorecard_losses.toml")
-ROW_SOURCES = (rule_figures, rule_scenarios, scorecard_rows, drawing, playing, setups)
 UNLISTED = "WORSE"
+CHECKED_COUNT = 2
+"""So many stored rows of a release are replayed."""
 
-Card = dict[str, dict[str, list[float]] | None]
-"""For each row, the values of each figure by seed, or None if the row cannot be played."""
-
-
-def play(root: Path, rows: Sequence[str]) -> Card:
-    """Play some rows with the source in a folder."""
-    command = from_release(root, [sys.executable, scorecard_rows.__file__])
-    runs = json.dumps([(row, seed) for row in rows for seed in SEEDS])
-    results = iter(json.loads(subprocess.check_output(command, input=runs, text=True)))
-    card: Card = {}
-    for row in rows:
-        by_seed = [next(results) for _ in SEEDS]
-        card[row] = by_seed[0] and {figure: [round(each[figure], 3) for each in by_seed] for figure in by_seed[0]}
-    return card
+Card = dict[str, Figures | None]
+"""The figures of each row, or None if the row cannot be played."""
 
 
-def locate_figures(root: Path) -> Path:
-    """Return the file for the figures of an unpacked commit. Commits with the same source and rows share it."""
-    source = git(ROOT, "ls-tree", root.name, *PACKAGES).encode()
-    rows = b"".join(Path(module.__file__).read_bytes() for module in ROW_SOURCES)
-    return root.with_name(f"scorecard-{hashlib.sha256(source + rows).hexdigest()[:16]}.json")
+class Player:
+    """Plays rows with the source in a folder. After a signal, it only returns the rows that were finished."""
+
+    def __init__(self) -> None:
+        self.was_stopped = False
+
+    def play(self, root: Path, rows: Sequence[str]) -> Card:
+        runs = [(row, seed) for row in rows for seed in SEEDS]
+        saved = SavedRuns(scorecard_rows.BENCH, root)
+        if not self.was_stopped and len(saved.read(runs)) < len(runs):
+            self._call(root, runs)
+        results = saved.read(runs)
+        finished = [row for row in rows if all((row, seed) in results for seed in SEEDS)]
+        if len(finished) < len(rows) and not self.was_stopped:
+            sys.exit(f"{len(rows) - len(finished)} rows were not finished: a run has failed, or the source has changed")
+        return {row: join_seeds([results[row, seed] for seed in SEEDS]) for row in finished}
+
+    def _call(self, root: Path, runs: Sequence[tuple[str, int]]) -> None:
+        command = from_release(root, [sys.executable, scorecard_rows.__file__, str(root)])
+        with subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as process:
+            try:
+                with raise_on_signals():
+                    process.communicate(json.dumps(runs))
+            except KeyboardInterrupt:
+                self.was_stopped = True
+                process.terminate()
+                process.wait()
 
 
-def play_commit(root: Path, rows: Sequence[str]) -> Card:
-    """Return the figures of an unpacked commit, and play only the rows whose figures are not kept yet."""
-    kept = locate_figures(root)
-    card = json.loads(kept.read_text()) if kept.exists() else {}
-    card |= play(root, [row for row in rows if row not in card])
-    kept.write_text(json.dumps(card))
-    return {row: card[row] for row in rows}
+def join_seeds(by_seed: Sequence[dict[str, float] | None]) -> Figures | None:
+    return by_seed[0] and {figure: [round(each[figure], 3) for each in by_seed] for figure in by_seed[0]}
+
+
+def recall(player: Player, root: Path, stored: dict[str, StoredRow], digests: dict[str, str]) -> Card:
+    """Return the figures of an unpacked commit for the rows of `digests`, and play only those that are not stored."""
+    valid = {row: stored[row].figures for row in digests if row in stored and stored[row].digest == digests[row]}
+    sample = random.Random(compute_digest(ROOT)).sample(sorted(valid), min(CHECKED_COUNT, len(valid)))
+    replayed = player.play(root, sample)
+    if differing := [row for row, figures in replayed.items() if figures not in (None, valid[row])]:
+        print(f"The stored figures of {differing[0]} are not those of {root.name[:8]} any more, so all are replayed.")
+        return {row: figures or valid.get(row) for row, figures in player.play(root, list(digests)).items()}
+    card = valid | player.play(root, [row for row in digests if row not in valid])
+    return {row: card[row] for row in digests if row in card}
 
 
 def unpack(commit: str) -> Path:
@@ -88,10 +110,9 @@ def read_release(root: Path) -> str:
 
 def compare(old: Card, new: Card, release: str, losses: Sequence[Loss], *, shows_all: bool) -> Iterator[list[str]]:
     """Yield a line of the table for each figure that has changed since the release with this number."""
-    first = json.loads(FIRST_FIGURES.read_text())
     for row in old:
         figures = new[row]
-        earlier = old[row] or first.get(row)
+        earlier = old[row]
         if earlier is None or figures is None:
             yield [row, "all", "-", "-", f"{UNLISTED}: there are no figures to compare; a new row needs --store"]
             continue
@@ -101,14 +122,13 @@ def compare(old: Card, new: Card, release: str, losses: Sequence[Loss], *, shows
                 reason = find_reason(losses, release, row, figure, values)
                 verdict = f"worse: {reason}" if reason else UNLISTED
             if verdict or shows_all:
-                yield [row, figure, spread(earlier[figure]) + ("" if old[row] else " stored"), spread(values), verdict]
+                yield [row, figure, spread(earlier[figure]), spread(values), verdict]
 
 
-def store(old: Card, new: Card) -> None:
-    """Keep the figures of the rows that an earlier simulator cannot play, unless some are kept already."""
-    first = {row: new[row] for row in old if new[row] and not old[row]} | json.loads(FIRST_FIGURES.read_text())
-    lines = [f"{json.dumps(row)}: {json.dumps(first[row])}" for row in sorted(first)]
-    FIRST_FIGURES.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+def store(release: str, card: Card, digests: dict[str, str]) -> None:
+    """Add some rows to the file of the release with this number."""
+    rows = {row: StoredRow(digests[row], figures) for row, figures in card.items() if figures}
+    write_card(release, read_card(release) | rows)
 
 
 def name_drawn(numbers: Iterable[int]) -> list[str]:
@@ -122,7 +142,8 @@ def main() -> int:
     parser.add_argument("--commit", help="judge this commit instead of the files of the checkout")
     parser.add_argument("--drawn", type=parse_seeds, default=DRAWN_NUMBERS, help="the numbers of the drawn set-ups")
     parser.add_argument("--all", action="store_true", help="also print the figures that have not changed")
-    parser.add_argument("--store", action="store_true", help="keep the figures of new rows")
+    parser.add_argument("--store", action="store_true", help="add the replayed rows to the files of the releases")
+    parser.add_argument("--store-as", metavar="NUMBER", help="store the judged figures for a release with this number")
     arguments = parser.parse_args()
     chosen = list(scorecard_rows.list_rows())
     known = chosen + name_drawn(arguments.drawn)
@@ -136,20 +157,29 @@ def main() -> int:
     except (ValueError, msgspec.DecodeError) as error:
         parser.error(f"{LOSSES.name}: {error}")
     roots = {commit: unpack(commit) for commit in arguments.beside or RELEASES[-2:]}
-    new = play_commit(unpack(arguments.commit), rows) if arguments.commit else play(ROOT, rows)
+    player = Player()
+    new = player.play(unpack(arguments.commit) if arguments.commit else ROOT, rows)
+    digests = scorecard_rows.compute_row_digests(new)
+    if arguments.store_as:
+        store(arguments.store_as, new, digests)
     unlisted = 0
     for commit, root in roots.items():
         is_last = commit == next(reversed(roots))
-        old = play_commit(root, [row for row in rows if is_last or row in chosen])
-        if arguments.store:
-            store(old, new)
         release = read_release(root)
+        is_release = root.name.startswith(RELEASES)
+        compared = {row: digest for row, digest in digests.items() if is_last or row in chosen}
+        old = recall(player, root, read_card(release) if is_release else {}, compared)
+        if arguments.store and is_release:
+            old = {row: figures or new[row] for row, figures in old.items()}
+            store(release, old, digests)
         lines = list(compare(old, new, release, losses, shows_all=arguments.all))
         count = sum(line[-1].startswith(UNLISTED) for line in lines)
         unlisted += count
         if lines:
             print(table([["row", "figure", f"{commit} ({release})", "now", "verdict"], *lines]))
         print(f"Beside {commit}, {count} figures of {len(old)} rows are worse without a reason.\n", flush=True)
+    if player.was_stopped:
+        return report_stop(len(new) * len(SEEDS), len(rows) * len(SEEDS))
     return int(unlisted > 0)
 
 
