@@ -135,6 +135,10 @@ class LocalRecords:
     returned: bool = False
     """Whether the content that waits to be issued reports that a link or the node takes mail again, which is urgent."""
     issued: tuple[Payload, ...] = ()
+    given: tuple[Payload, ...] = ()
+    """The content that was published last, before it was shortened."""
+    fitted: Sequence[tuple[Payload, list[str]]] = ()
+    """The result of `fit` for each payload of `given`."""
 
     def latest(self) -> tuple[Payload, ...]:
         """Return the newest content, whether it is issued or pending."""
@@ -220,8 +224,11 @@ class Origination:
         Return a log message for each part that does not fit into a record. `calm` marks a change as not urgent: it
         removes only sessions that are no longer needed, not ones that have failed.
         """
-        fitted = [fit(payload, self._limit_sizes) for payload in payloads]
         local = self._local[kind]
+        if tuple(payloads) != local.given:  # a quiet node publishes the same load twice a second
+            local.given = tuple(payloads)
+            local.fitted = [fit(payload, self._limit_sizes) for payload in payloads]
+        fitted = local.fitted
         latest = local.latest()
         wanted = tuple(payload for payload, _ in fitted)
         if kind is Kind.LINKS:  # issue unused shards as empty, or the peers would keep their links

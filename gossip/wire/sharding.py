@@ -193,7 +193,7 @@ def _fit_limits(limits: Sequence[LimitUse], left_bytes: int, sizes: LimitSizes) 
     fitting = []
     for use in limits[:LIMITS_MAX]:
         measured, size_bytes = known.get(use.key, (None, 0))
-        if measured is not use:
+        if measured != use:
             try:
                 size_bytes = limit_use_bytes(use)
             except UNFIT:
