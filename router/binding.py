@@ -43,6 +43,10 @@ class Binding:
     """True if the first exit that is open takes the message. Otherwise costs and weights decide, as in a route."""
     provider: str = ""
     """The provider for which the message has instructions in its header, if that is why it is bound."""
+    avoided: tuple[str, ...] = ()
+    """The ids of the exits that sinks have avoided, if nothing else binds the message. `exits` has the others."""
+    awaits: str = ""
+    """While the sinks have not decided, and so there are no exits, a digest of the sinks and routes that may."""
 
     @property
     def hop_ids(self) -> tuple[str, ...]:

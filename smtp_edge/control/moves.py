@@ -17,6 +17,9 @@ def keeps_route(classifier: Classifier, same_routes: bool, claim: Claim) -> bool
     `same_routes` says whether that node has the routes of this one. If not, it is trusted with the mail of routes for
     whole domains, but not with that of routes which depend on sender, user or recipient.
     """
+    binding = claim.delivery.wait.binding
+    if binding is not None and binding.awaits and claim.entry.user:  # the sinks have yet to judge its login
+        return False
     entry = replace(claim.entry, written_by=replace(claim.entry.written_by, user=""))
     route = split_class_id(claim.delivery.class_id)[0]
     parts = classifier.regroup(replace(claim, entry=entry)).groups

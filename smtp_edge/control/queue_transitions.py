@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from router.policy import ANY_WAY, RoutePolicy
 from router.value import replace
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
@@ -28,6 +27,7 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Operat
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
+from smtp_edge.core.queue.restriction import UNRESTRICTED, Restriction
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
 from smtp_edge.envelope import Recipient
@@ -132,9 +132,14 @@ def change_holds(action: OrderAction, wait: Wait) -> Wait | None:
 
 
 def decide(
-    order: QueueOrder, claim: Claim, at: datetime, reporting: Reporting, hooks: Hooks, policy: RoutePolicy = ANY_WAY
+    order: QueueOrder,
+    claim: Claim,
+    at: datetime,
+    reporting: Reporting,
+    hooks: Hooks,
+    target: Restriction = UNRESTRICTED,
 ) -> OperatorDecision | None:
-    """Return the new state of a delivery, or None if the order does not apply. `policy` is that of a move's class."""
+    """Return the new state of a delivery, or None if the order does not apply. `target` is that of a move's class."""
     before = claim.delivery.state
     wait = claim.delivery.wait
     note = order.build_note(at)
@@ -166,10 +171,16 @@ def decide(
         case OrderAction.MOVE if order.hop:  # the delivery is only divided here, and then handed over
             settlement = replace(plan_state(claim, DeliveryState.QUEUED, note), notes=())
         case OrderAction.MOVE:
-            freed = replace(wait, chosen_class=order.class_id, binding=None, named=())
+            freed = replace(
+                wait,
+                chosen_class=order.class_id,
+                binding=target.binding,
+                bound_by=reporting.reporter.node_id if target.binding else "",
+                named=(),
+            )
             moved = plan_state(claim, DeliveryState.DEFERRED, note, freed)
             due_at = None if wait.holds else at
-            settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=policy)
+            settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=target.policy)
     if hooks.settling and (settlement.state.final or order.action is OrderAction.HOLD):
         explained = replace(settlement, reply=f"{note.event} {note.detail}")
         settlement = replace(settlement, reports=hooks.complete(claim, explained, at).reports)

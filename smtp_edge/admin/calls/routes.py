@@ -117,7 +117,7 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
     trace = [_resolve_node_id(node, step) for step in request.trace]
     tables = await ask_tables(node, _build_delivery(node, request, recipient, wanted.class_id))
     named = [hop.id for hop in tables.hops]
-    providers = list_demanded_providers(header) if named or not tables.text else ()
+    providers = list_demanded_providers(header, is_urgent=_is_urgent(wanted)) if named or not tables.text else ()
     binding = node.engine.provider_hosts.bind(wanted.class_id, providers, named) if providers else None
     query = RouteQuery(
         wanted.class_id,

@@ -22,9 +22,13 @@ class Tasks:
         self._stopped = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Run a coroutine that finishes by itself in a new task, which `wait` awaits and `cancel` cancels."""
-        task = asyncio.get_running_loop().create_task(work)
+    def spawn(self, work: Coroutine[None, None, None], *, at_once: bool = False) -> asyncio.Task[None]:
+        """Run a coroutine that finishes by itself in a new task, which `wait` awaits and `cancel` cancels.
+
+        With `at_once`, it runs up to its first wait within this call.
+        """
+        loop = asyncio.get_running_loop()
+        task = loop.create_task(work, eager_start=True) if at_once else loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
         return task

@@ -18,7 +18,7 @@ from router.policy import Submission
 from smtp_edge.config.sections.senders import SenderLimitSettings
 from smtp_edge.config.values.networks import find_client_key
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
-from smtp_edge.core.dispatch.transfer import read_record
+from smtp_edge.core.dispatch.transfer import NO_RECORD, read_record
 from smtp_edge.core.hooks import Ticket
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import Client, ReceivedMessage
@@ -168,7 +168,7 @@ class Gate:
         address, user = ("", "") if client.peer_id else (client.address, client.user)
         if client.peer_id and transfer is not None:
             address, _, user = transfer.submitter.partition(" ")
-            original = read_record(transfer).original
+            original = (read_record(transfer) or NO_RECORD).original
         return self._stops.names.find_any(user, ((original or envelope).sender, envelope.sender), address)
 
     def _reserve(self, demands: Sequence[Demand], ticket: Ticket, *, asked: bool = False) -> Answer:

@@ -88,4 +88,4 @@ def _build_key(answer: SinkAnswer) -> Hashable:
     """Return a value that equal answers share. A sink may have given its hops as a list, which has no hash."""
     if isinstance(answer, Route):
         return tuple(answer.hops), answer.weighted
-    return frozenset(answer.hops) if isinstance(answer, Avoid) else answer
+    return (frozenset(answer.hops), answer.temporary) if isinstance(answer, Avoid) else answer

@@ -10,6 +10,7 @@ from router.decision import RoutingHint
 from router.value import value
 from smtp_edge.core.dispatch.class_queues import RouteQuestion
 from smtp_edge.sinks.api import Route, Unreachable
+from smtp_edge.sinks.engine.advice import Advice
 
 
 @value
@@ -26,5 +27,8 @@ class Send:
 Choice = Send | Route | Unreachable | None
 """A `Route` names hops, among which the router has yet to choose. `Unreachable` lets the delivery wait, or bounces it.
 None says that the chooser has taken the delivery out of its queue, and is responsible for it."""
-Scan = Generator[RouteQuestion, Choice]
-"""The scheduler's pass over one queue. It pauses at each question for the `route` sinks until it gets the answer."""
+Scan = Generator[RouteQuestion, Advice | None]
+"""The scheduler's pass over one queue. It pauses at each question for the `route` sinks until it gets the answer.
+
+The answer is None if the delivery has left the queue meanwhile.
+"""

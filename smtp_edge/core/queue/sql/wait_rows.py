@@ -12,14 +12,12 @@ Release 0.1.0 changes only `last_reply` and the state. The checksum then no long
 
 import json
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
 import msgspec
 
-from router.binding import Binding, BoundExit
-from router.hop_ids import PEER_PREFIX
 from router.policy import ANY_WAY, RoutePolicy
 from router.priority import Priority
 from router.value import replace
@@ -155,35 +153,16 @@ def decode_delivery(row: DeliveryRow) -> QueuedDelivery:
         raise CorruptRow(f"delivery {row.queue_id}/{row.copy}: {describe_error(error)}") from error
 
 
-def bind_to_named(columns: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the row of a delivery from another queue, bound to the exits that a sink had last named for it there."""
-    if columns["state"] not in OPEN_STATES or not columns.get("wait"):
-        return columns
-    return _change_wait(columns, _bind)
-
-
-def _bind(wait: Wait) -> Wait | None:
-    exits = tuple(BoundExit(hop_id) for hop_id in wait.named if not hop_id.startswith(PEER_PREFIX))
-    if not exits or wait.binding is not None or wait.provider:  # every node finds the provider in the header
-        return None
-    return replace(wait, binding=Binding(exits))
-
-
 def add_hold(columns: Mapping[str, Any], hold: Hold) -> Mapping[str, Any]:
     """Return the row of a delivery from another queue with a further hold, unless it has ended or is corrupt."""
     if columns["state"] not in OPEN_STATES:
         return columns
-    return {**_change_wait(columns, lambda wait: wait.hold([hold])), "state": HELD, "due_at": None}
-
-
-def _change_wait(columns: Mapping[str, Any], change: Callable[[Wait], Wait | None]) -> Mapping[str, Any]:
-    """Return a row with the record that `change` returns, if any. An unreadable record counts as an empty one."""
     try:
         wait = decode_wait(DeliveryRow(**{name: columns[name] for name in DELIVERY_TYPES if name in columns}))
     except UNREADABLE:
         wait = NO_WAIT
-    changed = change(wait)
-    return columns if changed is None else {**columns, **dict(zip(WAIT_NAMES, encode_wait(changed), strict=True))}
+    held = zip(WAIT_NAMES, encode_wait(wait.hold([hold])), strict=True)
+    return {**columns, **dict(held), "state": HELD, "due_at": None}
 
 
 def upgrade_queue(connection: Connection) -> None:

@@ -1,4 +1,4 @@
-"""Only fields that name recipients, values, a template or a time tie a message to a provider."""
+"""Only fields that no other host can apply tie a message to a provider."""
 
 import pytest
 from hypothesis import given
@@ -26,11 +26,39 @@ from smtp_edge.config.provider_fields import PATTERNS
         ('X-MSYS-API: {"bcc": [{"email": "ann@example.net"}]}', ("sparkpost",)),
         ("X-Mailgun-Tag: receipt", ()),
         ("X-Mailgun-Recipient-Variables: {}\r\nX-MC-Template: a", ("mailgun", "mandrill")),
+        ("X-Mailgun-Drop-Message: Yes", ("mailgun",)),
+        ("X-Mailgun-Drop-Message: no", ()),
+        ("X-Sib-Sandbox: drop", ("brevo",)),
+        ("X-MC-PreserveRecipients: false", ()),
+        ('X-MC-PreserveRecipients: false\r\nCc: "ann@example.net" <Ann@example.net>', ()),
+        ("X-MC-PreserveRecipients: false\r\nCc: bob@example.net", ("mandrill",)),
+        ("X-MC-PreserveRecipients: true\r\nCc: bob@example.net", ()),
+        ("X-SES-LIST-MANAGEMENT-OPTIONS: Customers; topic=Offers", ("ses",)),
+        ("X-SES-CONFIGURATION-SET: news", ()),
+        ('X-SMTPAPI: {"asm_group_id": 7}', ("sendgrid",)),
+        ('X-SMTPAPI: {"asm_group_id": 7, "filters": {"bypass_list_management": {"settings": {"enable": 1}}}}', ()),
+        (
+            'X-SMTPAPI: {"asm_group_id": 7, "filters": {"bypass_unsubscribe_management": {"settings": {"enable": 1}}}}',
+            ("sendgrid",),
+        ),
         ("Subject: about\r\n X-MC-Template: a", ()),
     ],
 )
 def test_a_field_demands_its_provider_only_if_others_cannot_do_without_it(field, providers):
     assert list_demanded_providers(f"{field}\r\nTo: ann@example.net\r\n\r\n".encode()) == providers
+
+
+@pytest.mark.parametrize(
+    ("field", "providers"),
+    [
+        (b'X-SMTPAPI: {"asm_group_id": 7}', ()),
+        (b"X-SES-LIST-MANAGEMENT-OPTIONS: Customers", ()),
+        (b'X-SMTPAPI: {"asm_group_id": 7, "to": ["ann@example.net"]}', ("sendgrid",)),
+        (b"X-Mailgun-Drop-Message: yes", ("mailgun",)),
+    ],
+)
+def test_urgent_mail_is_not_bound_by_a_list_of_unsubscribed_people(field, providers):
+    assert list_demanded_providers(field + b"\r\n\r\n", is_urgent=True) == providers
 
 
 def test_each_field_is_one_that_a_stranger_may_not_send_to_its_provider():

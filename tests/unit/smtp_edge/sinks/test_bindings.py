@@ -100,7 +100,7 @@ async def test_no_exception_of_a_sink_ends_the_node(error: type[BaseException]) 
 
     chain = SinkChain([Binding("a", Raising())])
     try:
-        answer = await chain.route(RouteRequest("Q1", "", (), "default", 100, (), 0))
+        answer = (await chain.route(RouteRequest("Q1", "", (), "default", 100, (), 0))).answer
         reason = "it ends the program" if error is SystemExit else describe_error(error())
         with pytest.raises(SinkError, match=f"sink a does not start: {reason}"):
             await chain.start()
@@ -131,40 +131,40 @@ async def test_a_chain_that_retires_answers_what_it_was_asked_and_stops_then() -
     sink.gate.set()
     await retiring
     assert events == ["stop a"]
-    assert await asked[1] == Route((NextHop("host:old"),))
+    assert (await asked[1]).answer == Route((NextHop("host:old"),))
 
 
 async def test_the_lowest_priority_number_is_asked_first() -> None:
     chain = SinkChain([Binding("late", Static("late"), priority=200), Binding("early", Static("early"), priority=100)])
-    assert await chain.route(request()) == Route((NextHop("host:early"),))
+    assert (await chain.route(request())).answer == Route((NextHop("host:early"),))
 
 
 async def test_ties_are_asked_in_file_order() -> None:
     chain = SinkChain([Binding("one", Static("one"), priority=5), Binding("two", Static("two"), priority=5)])
-    assert await chain.route(request()) == Route((NextHop("host:one"),))
+    assert (await chain.route(request())).answer == Route((NextHop("host:one"),))
 
 
 async def test_none_passes_the_question_on() -> None:
     chain = SinkChain([Binding("silent", Silent(), priority=1), Binding("static", Static("a"), priority=2)])
-    assert await chain.route(request()) == Route((NextHop("host:a"),))
+    assert (await chain.route(request())).answer == Route((NextHop("host:a"),))
 
 
 async def test_a_binding_whose_rule_does_not_match_is_not_asked() -> None:
     rule = parse_rule("rcpt to=*@example.com", events=("route",))
     chain = SinkChain([Binding("narrow", Static("narrow"), rule, 1), Binding("wide", Static("wide"), priority=2)])
-    assert await chain.route(request("ann@example.org")) == Route((NextHop("host:wide"),))
-    assert await chain.route(request("ann@example.com")) == Route((NextHop("host:narrow"),))
+    assert (await chain.route(request("ann@example.org"))).answer == Route((NextHop("host:wide"),))
+    assert (await chain.route(request("ann@example.com"))).answer == Route((NextHop("host:narrow"),))
 
 
 @pytest.mark.parametrize("sink", [Broken(), Hanging(), Lying()])
 async def test_a_failing_sink_makes_mail_wait(sink: Sink) -> None:
-    answer = await SinkChain([Binding("bad", sink, priority=1, timeout_s=0.01)]).route(request())
+    answer = (await SinkChain([Binding("bad", sink, priority=1, timeout_s=0.01)]).route(request())).answer
     assert isinstance(answer, Unreachable)
     assert (answer.for_good, answer.retry_in_s) == (False, FAILURE_RETRY_S)
 
 
 async def test_mail_waits_if_no_route_sink_answers() -> None:
-    answer = await SinkChain([]).route(request())
+    answer = (await SinkChain([]).route(request())).answer
     assert isinstance(answer, Unreachable)
     assert not answer.for_good
 
@@ -233,13 +233,13 @@ class Prunes(Sink):
 async def test_an_earlier_sink_prunes_what_a_later_one_may_choose() -> None:
     router = Ordered("host:a", "host:b")
     chain = SinkChain([Binding("prune", Prunes("host:a")), Binding("router", router, priority=PRIORITY_MAX)])
-    assert await chain.route(request()) == Route((NextHop("host:b"),))
+    assert (await chain.route(request())).answer == Route((NextHop("host:b"),))
     assert router.requests[0].avoid == ("host:a",)
 
 
 async def test_an_invalid_hop_is_blamed_on_the_sink_that_returned_it() -> None:
     chain = SinkChain([Binding("prune", Prunes("uplink-1")), Binding("router", Ordered("host:a"))])
-    answer = await chain.route(request())
+    answer = (await chain.route(request())).answer
     assert isinstance(answer, Unreachable)
     assert answer.reason == "sink prune failed (see the log)"
 

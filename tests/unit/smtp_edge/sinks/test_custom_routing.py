@@ -49,7 +49,7 @@ def build_router() -> MeshRouter:
 async def test_weights_share_mail_out_and_a_hop_without_weight_is_the_last_resort() -> None:
     hops = (NextHop("host:spare", 0), NextHop("host:a", 3), NextHop("host:b", 1))
     chain = SinkChain([Binding("one", Fixed(Route(hops, weighted=True)))], rng=random.Random(7))
-    routes = [await chain.route(REQUEST) for _ in range(4000)]
+    routes = [(await chain.route(REQUEST)).answer for _ in range(4000)]
     orders = Counter(tuple(hop.hop[5:] for hop in found.hops) for found in routes if isinstance(found, Route))
     assert set(orders) == {("a", "b", "spare"), ("b", "a", "spare")}
     assert 2900 < orders["a", "b", "spare"] < 3100
@@ -57,7 +57,7 @@ async def test_weights_share_mail_out_and_a_hop_without_weight_is_the_last_resor
 
 async def test_without_weighted_the_order_is_the_sinks_own() -> None:
     answer = Route((NextHop("host:b", 1), NextHop("host:a", 100)))
-    assert await SinkChain([Binding("one", Fixed(answer))]).route(REQUEST) == answer
+    assert (await SinkChain([Binding("one", Fixed(answer))]).route(REQUEST)).answer == answer
 
 
 @pytest.mark.parametrize("weight", [-1.0, float("inf"), float("nan")])
@@ -85,8 +85,8 @@ async def test_a_sink_sees_the_routers_graph_and_cannot_change_it() -> None:
         SinkChain([Binding("mine", sink), Binding("mesh", router)], rank=router.rank)
         for sink in (Dearest(cheats=True), Dearest())
     )
-    assert isinstance(await cheating.route(REQUEST), Unreachable)
-    assert await honest.route(REQUEST) == Route((NextHop("host:us"),))
+    assert isinstance((await cheating.route(REQUEST)).answer, Unreachable)
+    assert (await honest.route(REQUEST)).answer == Route((NextHop("host:us"),))
 
 
 async def test_the_kit_gives_a_sink_a_read_only_graph_as_a_node_does() -> None:
@@ -99,12 +99,9 @@ async def test_the_kit_gives_a_sink_a_read_only_graph_as_a_node_does() -> None:
 
 async def test_a_sink_sees_the_routers_own_ranking() -> None:
     router, sink = build_router(), Fixed(None)
-    answer = await SinkChain([Binding("own", sink, priority=1), Binding("mesh", router)], rank=router.rank).route(
-        REQUEST
-    )
+    await SinkChain([Binding("own", sink, priority=1), Binding("mesh", router)], rank=router.rank).route(REQUEST)
     (ranking,) = sink.seen
-    assert isinstance(answer, Route)
-    assert ranking[0].hop == answer.hops[0].hop
+    assert ranking[0].hop == (await router.route(REQUEST)).hops[0].hop
     found = {hop.hop: (hop.free, hop.tags, hop.cost) for hop in ranking}
     assert found == {
         "host:eu": (True, ("eu", "paid"), 0),
@@ -117,7 +114,9 @@ async def test_a_sink_sees_the_routers_own_ranking() -> None:
 async def test_rules_of_route_sinks_know_the_user_and_the_size() -> None:
     own = Binding("own", Fixed(Route((NextHop("host:own"),))), parse_rule("auth=sue; size=>4K", events=("route",)), 1)
     chain = SinkChain([own, Binding("all", Fixed(Route((NextHop("host:all"),))), priority=2)])
-    found = [await chain.route(request) for request in (REQUEST, RouteRequest("Q", "", (), "default", 9000, (), 0))]
+    found = [
+        (await chain.route(request)).answer for request in (REQUEST, RouteRequest("Q", "", (), "default", 9000, (), 0))
+    ]
     assert [item.hops[0].hop for item in found if isinstance(item, Route)] == ["host:own", "host:all"]
 
 

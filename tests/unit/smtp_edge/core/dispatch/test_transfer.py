@@ -115,7 +115,7 @@ def test_an_invalid_note_is_ignored(text: str) -> None:
 def test_a_damaged_record_raises_nothing(junk: bytes, at: int) -> None:
     whole = transfer_of(FULL_WAIT, early=True, original=ORIGINAL, policy=POLICY)
     damaged = replace(whole, record=whole.record[:at] + junk + whole.record[at + len(junk) :])
-    receive_wait(damaged, read_record(damaged), AT)
+    receive_wait(damaged, read_record(damaged) or NO_RECORD, AT)
 
 
 async def test_the_next_relay_keeps_the_chosen_class_the_policy_and_the_original(tmp_path) -> None:

@@ -11,11 +11,13 @@ import pytest
 from msgspec import structs
 
 from gossip.linkstate import Snapshot
+from router.binding import Binding, BoundExit
 from router.decision import OutcomeKind
 from router.waiting import WaitReason
 from smtp_edge.core.dispatch.routing import drain as handover_module
 from smtp_edge.core.dispatch.routing.drain import DrainHandover
 from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery
+from smtp_edge.core.queue.restriction import Restriction
 from smtp_edge.core.queue.wait import Wait
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.reply import Reply
@@ -104,7 +106,8 @@ async def test_mail_that_is_due_still_leaves_by_exits(tmp_path: Path) -> None:
         assert [hop for hop, _ in bench.client.attempts] == [EXIT]
         bench.dispatcher.return_early()
         await until(lambda: len(bench.dispatcher._active) == 0)
-        assert await deliveries(bench) == [before]
+        bound = Restriction(binding=Binding((BoundExit(EXIT),)))
+        assert await deliveries(bench) == [before.restrict(bound, bench.context.node_id)]
 
 
 async def test_early_mail_without_a_slot_does_not_stand_before_mail_that_is_due(tmp_path: Path) -> None:

@@ -77,16 +77,16 @@ async def test_a_part_takes_its_answer_along_once() -> None:
     request = RouteRequest("Q1", "", (one, two), "default", 100, (), 0)
     await chain.route(request)
     sink.is_closed = True
-    assert await chain.route(replace(request, recipients=(one,))) == Route((NextHop("host:one"),))
-    assert isinstance(await chain.route(replace(request, recipients=(one,))), Unreachable)
-    assert isinstance(await chain.route(replace(request, recipients=(two,), avoid=("host:two",))), Unreachable)
+    assert (await chain.route(replace(request, recipients=(one,)))).answer == Route((NextHop("host:one"),))
+    assert isinstance((await chain.route(replace(request, recipients=(one,)))).answer, Unreachable)
+    assert isinstance((await chain.route(replace(request, recipients=(two,), avoid=("host:two",)))).answer, Unreachable)
 
 
 async def test_a_delivery_in_doubt_or_in_a_handover_stays_whole() -> None:
     chain = SinkChain([Binding("table", ByName()), Binding("rest", Ordered("peer:b"))])
     request = RouteRequest("Q1", "", tuple(map(Recipient, list_addresses(1, "one", "two"))), "default", 100, (), 0)
-    assert await chain.route(replace(request, prefer="peer:c")) == Route((NextHop("peer:c"),))
-    assert await chain.route(replace(request, hand_over=True)) == Route((NextHop("peer:b"),))
+    assert (await chain.route(replace(request, prefer="peer:c"))).answer == Route((NextHop("peer:c"),))
+    assert (await chain.route(replace(request, hand_over=True))).answer == Route((NextHop("peer:b"),))
 
 
 class Pooled(ByName):
