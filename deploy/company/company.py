@@ -18,11 +18,13 @@ class Retry(Sink):
 
 
 class Prefer(Sink):
-    """Sends mail through one exit while its route allows that exit and it works. Otherwise the mesh chooses."""
+    """Sends mail through one host if its route has that host, and through the others while that one fails."""
 
     def __init__(self, hop: str) -> None:
         self._hop = hop
 
     async def route(self, delivery: RouteRequest) -> Route | None:
-        is_usable = any(ranked.hop == self._hop and ranked.free for ranked in delivery.ranking())
-        return Route((NextHop(self._hop),)) if is_usable else None
+        hosts = [ranked.hop for ranked in delivery.ranking() if ranked.hop.startswith("host:")]
+        if self._hop not in hosts:
+            return None
+        return Route((NextHop(self._hop), *(NextHop(hop) for hop in hosts if hop != self._hop)))

@@ -4,6 +4,7 @@ import enum
 from dataclasses import dataclass
 
 from router.decision import CandidateVerdict, Hop, HopState, Pin
+from router.terms import Terms
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +127,18 @@ class RemoteHost:
     """The paths that mail takes to it, each as `a -> b -> host:x`; none if it takes no mail."""
     reason: str
     """Why it has no path, for operators."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnlinkedHost:
+    """A smart host of a class to which this node has no link, with the best that other nodes measure of it."""
+
+    hop: Hop
+    terms: Terms
+    is_open: bool
+    """True if mail of the class has a path to a node at which the host takes it."""
+    reliability: float
+    latency_s: float | None
 
 
 @dataclass(frozen=True, slots=True)

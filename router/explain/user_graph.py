@@ -49,6 +49,7 @@ class UserGraphs:
         adjacency: Adjacency,
         conditions: HopConditions,
         list_yielding: Callable[[str, float], Iterable[Hop]],
+        list_hosts: Callable[[str], Iterable[str]],
     ) -> None:
         self._node_id = node_id
         self._node_name = node_name
@@ -56,6 +57,7 @@ class UserGraphs:
         self._adjacency = adjacency
         self._conditions = conditions
         self._list_yielding = list_yielding
+        self._list_hosts = list_hosts
         self._cache: dict[str, CachedGraph] = {}
         """The graphs by class id, the most recently used one last."""
 
@@ -92,7 +94,7 @@ class UserGraphs:
         edges = {(tail, head): edge for (tail, head), edge in edges.items() if head not in set_aside}
         edges = {(tail, head): self._add_arrival(edge, head) for (tail, head), edge in edges.items()}
 
-        named = destination.exits if destination is not None else self._list_smart_hosts()
+        named = self._list_hosts(class_id) if destination is not None else self._list_smart_hosts()
         exits = {head for _, head in edges}.union(named) - relays.keys()
         nodes = {hop_id: self._describe_exit(Hop.parse(hop_id), class_id, now) for hop_id in exits}
         yielding = {hop.id for hop in self._list_yielding(class_id, now)}

@@ -28,11 +28,11 @@ def resolve_reach(raw: dict[str, Any]) -> None:
     node = raw.get("node")
     name = node.get("name") if isinstance(node, dict) else None
     for kind in SECTIONS:
-        if _leaves_out(raw.get(kind), name):
+        if leaves_out(raw.get(kind), name):
             raw[kind]["elsewhere"] = True
     hosts = raw.get("smart_host")
     for number, host in enumerate(hosts if isinstance(hosts, list) else ()):
-        if _leaves_out(host, name):
+        if leaves_out(host, name):
             raw["smart_host"][number] = {**keep_routing_keys(host), "reached_by": host["reached_by"], "elsewhere": True}
 
 
@@ -41,7 +41,7 @@ def keep_routing_keys(host: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in host.items() if key in ROUTING_KEYS}
 
 
-def _leaves_out(section: object, name: object) -> bool:
+def leaves_out(section: object, name: object) -> bool:
     """Return True if a section's `reached_by` does not name a node. Invalid values are left to the usual checks."""
     if not isinstance(section, dict) or "elsewhere" in section:
         return False

@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_args
 
+from router.class_ids import MX_VIA
 from smtp_edge.config.code_files import shorten_use
 from smtp_edge.config.environment import escape_values, expand_environment
 from smtp_edge.config.load import ConfigurationError, Problem, load_sources
 from smtp_edge.config.presets import apply_preset
+from smtp_edge.config.reach import leaves_out
 from smtp_edge.config.repository_files import resolve_in_repository
 from smtp_edge.config.routes import has_credentials
 from smtp_edge.config.settings import Settings, SinkSettings, SmartHostSettings, sink_names
@@ -56,6 +58,8 @@ class ClusterFile:
     """A sentence with a remedy for each omission because of which mail may take another way than it really does."""
     apis: dict[str, SmartHostSettings]
     """The smart hosts that really are HTTP APIs, by name."""
+    reached_by: dict[str, Sequence[str]]
+    """The `reached_by` of each smart host, and of `mx`, that names some node of the test."""
 
     def load(self, node: str) -> Settings:
         """Return the settings of one node. Raises ConfigurationError."""
@@ -92,9 +96,11 @@ def read_cluster_file(
         shared = escape_values(reader.read(written))
         _check_new_hosts(written, sources.merge())
         node_sections = _list_nodes(nodes, shared.pop("node"))
+        reached_by = reader.read_reach(written, list(node_sections))
     except SectionError as error:
         raise sources.refuse(error.problems) from None
-    return ClusterFile(sources, shared, node_sections, list(dict.fromkeys(reader.left_out)), reader.doubts, reader.apis)
+    left_out = list(dict.fromkeys(reader.left_out))
+    return ClusterFile(sources, shared, node_sections, left_out, reader.doubts, reader.apis, reached_by)
 
 
 @dataclass(slots=True)
@@ -133,6 +139,21 @@ class _Reader:
         for section in kept.get("tls", ()):
             section["level"] = section["level"].replace("dane", "verified")
         return kept
+
+    def read_reach(self, written: Table, nodes: Sequence[str]) -> dict[str, Sequence[str]]:
+        """Return `ClusterFile.reached_by`. If that key names none of the `nodes`, they all reach the host."""
+        sections = {host["name"]: host for host in written.get("smart_host", ())} | {MX_VIA: written.get("mx", {})}
+        reach = {}
+        for name, section in sections.items():
+            key = {"reached_by": section.get("reached_by")}
+            if key["reached_by"] and not all(leaves_out(key, node) for node in nodes):
+                reach[name] = key["reached_by"]
+            elif key["reached_by"]:
+                self.doubts.append(
+                    f"`reached_by` of {name} names no node of the test, so every node reaches it: "
+                    "give the nodes their real names in `nodes`"
+                )
+        return reach
 
     def _keeps_section(self, kind: str) -> bool:
         """Return True if sections of this kind are read. An unknown kind is kept, so that the parser reports it."""
@@ -231,7 +252,7 @@ class _Reader:
         host = apply_preset(parsed)
         if host.is_api:
             self.apis[host.name] = host
-        if written.get("elsewhere"):
+        if written.get("elsewhere") and not written.get("reached_by"):
             self.doubts.append(
                 f"[[smart_host]] {host.name} is `elsewhere`, but here every node reaches it: "
                 "if a real node does, put that node's keys for it into `settings`, with `elsewhere = false`"

@@ -753,9 +753,10 @@ class Cause(enum.StrEnum):
         title="mail waits because of the rules of its route",
         step=_SEE_QUEUE,
         text="""
-            Messages carry [rules](routing.md#rules-of-a-route) from another node that
-            this node or its hosts do not meet. They wait or are held. Add their route here, or override the rules with
-            `smtpmesh queue move` or `queue release`.
+            Messages carry [rules](routing.md#rules-of-a-route) from another node that this node or its hosts do not
+            meet. They wait or are held. So does mail whose hosts another node's sinks have yet to name, or all of whose
+            hosts a sink avoids. Add their route here, or override the rules with `smtpmesh queue move` or
+            `queue release`.
         """,
     )
     SINK_FAILED = Entry(

@@ -17,10 +17,12 @@ from smtp_edge.cli.shared.common import EXIT_NOT_DONE, EXIT_TRY_AGAIN, EXIT_UNRE
 from smtp_edge.cli.shared.tables import count_of
 from smtp_edge.config.file_lookup import is_file
 from smtp_edge.config.text_files import COMMENT_LINE, MESSAGE_BYTES_MAX, TextFileError, read_text
-from smtp_edge.tools.archive_files import ArchivedEnvelope, split_envelope
+from smtp_edge.envelope import Origin
+from smtp_edge.tools.archive_files import ArchivedEnvelope, split_file
 from smtp_edge.tools.resend_journal import Journal, State, find_journal, open_journal
 from smtp_edge.tools.resend_list import LineError, ListedMail, parse_line
 from smtp_edge.tools.submit import NoFinalReplyError, SubmitError, TestMail
+lazy from smtp_edge.tools.resend_routes import ResendRoutes
 
 Submit = Callable[[str, Sequence[str], bytes], TestMail]
 """Submits a message, given its sender, recipients and content. Raises SubmitError."""
@@ -50,11 +52,11 @@ class _Message:
         return list(self.by_canonical.values())
 
 
-def send_list(path: Path, submit: Submit) -> None:
+def send_list(path: Path, submit: Submit, routes: ResendRoutes) -> None:
     """Send what a list's journal does not have yet. Exit with another code than 0 unless all is sent then."""
     if not is_file(path):
         raise click.UsageError("--list needs a file and not a pipe, because what has been sent is noted beside it")
-    messages = _read_messages(path)
+    messages = _read_messages(path, routes)
     journal_path = find_journal(path)
     try:
         with open_journal(journal_path) as journal:
@@ -68,7 +70,7 @@ def send_list(path: Path, submit: Submit) -> None:
         sys.exit(code or EXIT_NOT_DONE)
 
 
-def _read_messages(path: Path) -> list[_Message]:
+def _read_messages(path: Path, routes: ResendRoutes) -> list[_Message]:
     """Return the messages of a list, each once. If any line is wrong, name those lines and exit."""
     try:
         lines = read_text(path, COMMENT_LINE, LIST_BYTES_MAX).split("\n")
@@ -81,7 +83,7 @@ def _read_messages(path: Path) -> list[_Message]:
     for number, line in enumerate(lines, 1):
         try:
             if listed := parse_line(line):
-                _check_recipients(listed)
+                _check_line(listed, routes)
                 file = listed.file.resolve()
                 message = messages.setdefault(file, _Message(file, number))
                 message.by_canonical.update({canonical_address(to): to for to in listed.recipients})
@@ -97,22 +99,24 @@ def _read_messages(path: Path) -> list[_Message]:
     return list(messages.values())
 
 
-def _check_recipients(listed: ListedMail) -> None:
-    """Raise LineError unless a line's file can be sent, and was for all of the line's recipients."""
-    envelope, _ = _read_archived(listed.file)
+def _check_line(listed: ListedMail, routes: ResendRoutes) -> None:
+    """Raise LineError unless a line's file was for all of the line's recipients, and can be sent by its route."""
+    envelope, origin, content = _read_archived(listed.file)
     if foreign := listed.list_foreign(envelope.recipients):
         raise LineError(f"this message was not for {', '.join(foreign)}")
+    if origin and (difference := routes.find_difference(origin, envelope.sender, listed.recipients, content)):
+        raise LineError(difference)
 
 
-def _read_archived(file: Path) -> tuple[ArchivedEnvelope, bytes]:
-    """Return the envelope and the message of a file. Raises LineError."""
+def _read_archived(file: Path) -> tuple[ArchivedEnvelope, Origin | None, bytes]:
+    """Return the envelope, the origin and the message of a file. Raises LineError."""
     try:
-        envelope, content = split_envelope(read_limited(file, MESSAGE_BYTES_MAX))
+        envelope, origin, content = split_file(read_limited(file, MESSAGE_BYTES_MAX))
     except OSError as error:
         raise LineError(f"{file}: {error.strerror}") from None
     if envelope is None or not content:
         raise LineError(f"{file} is not a file of the `archive` sink")
-    return envelope, content
+    return envelope, origin, content
 
 
 def _send_all(messages: Sequence[_Message], journal: Journal, submit: Submit) -> int:
@@ -142,7 +146,7 @@ def _send_all(messages: Sequence[_Message], journal: Journal, submit: Submit) ->
 def _send_one(message: _Message, journal: Journal, submit: Submit) -> int:
     """Send a message to the recipients that lack it, and return the worst reply code. Raises LineError, SubmitError."""
     recipients = journal.select(State.UNSENT, message.file, message.recipients)
-    envelope, content = _read_archived(message.file)
+    envelope, _, content = _read_archived(message.file)
     journal.record(State.UNKNOWN, message.file, recipients)
     try:
         done = submit(envelope.sender, recipients, content)

@@ -10,8 +10,10 @@ from collections.abc import Sequence
 
 from router.policy import ANY_WAY, NO_SENDER, DestinationClass, RoutePolicy, RouteTable, Submission
 from router.priority import Priority
+from router.value import replace
 from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
+from smtp_edge.core.queue.derive import find_author
 from smtp_edge.core.queue.entry import Claim, ClassGroup, Reclassification
 from smtp_edge.envelope import Recipient
 
@@ -38,27 +40,54 @@ class Classifier:
         self._node_id = node_id
 
     def classify(
-        self, recipient: Recipient, size_bytes: int, submission: Submission = NO_SENDER
+        self,
+        recipient: Recipient,
+        size_bytes: int,
+        submission: Submission = NO_SENDER,
+        author: Submission | None = None,
     ) -> DestinationClass | None:
-        """Return the class of a message of this size to a recipient, or None if there is no route."""
-        if recipient.domain:
-            return self.table.classify(recipient.domain, size_bytes, submission, recipient.address)
-        return self.table.classify(self._hostname, size_bytes, submission, f"{recipient.address}@{self._hostname}")
+        """Return the class of a message of this size to a recipient, or None if there is no route.
+
+        The rules of the route for an `author` (`find_author`) are added. If they name other hosts, or allow none of
+        the message's own route, it takes that route instead.
+        """
+        domain = recipient.domain or self._hostname
+        address = recipient.address if recipient.domain else f"{recipient.address}@{domain}"
+        own = self.table.classify(domain, size_bytes, submission, address)
+        if author is None:
+            return own
+        of_author = self.table.classify(domain, size_bytes, author, address)
+        if of_author is None or not (of_author.policy.confines_mail or of_author.binding):
+            return own
+        rule = self.table.find_rule(domain, submission, address)
+        if own is None or rule is None:
+            return of_author
+        keeps_route = of_author.binding is None and not rule.direct and rule.allowed(_add_rules(own, of_author).policy)
+        return _add_rules(own, of_author) if keeps_route else _add_rules(of_author, own)
 
     def class_of(self, recipient: Recipient) -> str:
         """Return the class id of small mail without a sender to a recipient."""
         return _get_class_id(self.classify(recipient, 0), recipient.domain)
 
-    def group(self, recipients: Sequence[Recipient], size_bytes: int, submission: Submission = NO_SENDER) -> Groups:
+    def group(
+        self,
+        recipients: Sequence[Recipient],
+        size_bytes: int,
+        submission: Submission = NO_SENDER,
+        author: Submission | None = None,
+    ) -> Groups:
         """Group the recipients of a message by class, keeping their order."""
         if len(recipients) == 1:  # nearly always
-            destination = self.classify(recipients[0], size_bytes, submission)
+            destination = self.classify(recipients[0], size_bytes, submission, author)
             return {_get_class_id(destination, recipients[0].domain): (destination, tuple(recipients))}
         groups: dict[str, tuple[DestinationClass | None, list[Recipient]]] = {}
         for recipient in recipients:
-            destination = self.classify(recipient, size_bytes, submission)
-            _, members = groups.setdefault(_get_class_id(destination, recipient.domain), (destination, []))
+            destination = self.classify(recipient, size_bytes, submission, author)
+            class_id = _get_class_id(destination, recipient.domain)
+            first, members = groups.setdefault(class_id, (destination, []))
             members.append(recipient)
+            if author is not None and first is not None and destination is not None:  # its rules may differ
+                groups[class_id] = (_add_rules(first, destination), members)
         return {class_id: (destination, tuple(members)) for class_id, (destination, members) in groups.items()}
 
     def plan(self, claim: Claim) -> Reclassification | None:
@@ -95,7 +124,7 @@ class Classifier:
         entry = claim.entry
         size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
         groups = self.group_chosen(delivery.wait.chosen_class, delivery.recipients)
-        groups = groups or self.group(delivery.recipients, size_bytes, entry.submission)
+        groups = groups or self.group(delivery.recipients, size_bytes, entry.submission, find_author(entry))
         carried = ANY_WAY if entry.origin.startswith(self._node_id) else delivery.policy
         token = delivery.transfer_token
         whole = len(groups) == 1
@@ -134,6 +163,12 @@ def choose_policy(destination: DestinationClass | None, carried: RoutePolicy = A
     if destination is None:
         return carried
     return destination.policy if carried in (ANY_WAY, destination.policy) else destination.policy.combine(carried)
+
+
+def _add_rules(destination: DestinationClass, other: DestinationClass) -> DestinationClass:
+    """Return a class with the policy of another one too, except for its size."""
+    added = replace(other.policy, above_bytes=0)
+    return destination if added == ANY_WAY else replace(destination, policy=choose_policy(destination, added))
 
 
 def _get_class_id(destination: DestinationClass | None, domain: str) -> str:

@@ -18,8 +18,9 @@ from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.message_id import find_message_id
 from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType
-from smtp_edge.core.dispatch.dsn import Reporter, is_report
+from smtp_edge.core.dispatch.dsn import Reporter
 from smtp_edge.core.dispatch.dsn.obstacles import reword_for_sender
+from smtp_edge.core.queue.derive import is_report
 from smtp_edge.core.queue.entry import (
     Claim,
     DeliveryState,

@@ -16,7 +16,8 @@ from gossip.durable_file import replace_file
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.health.stuck_mail import compute_pause
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.dispatch.dsn import HOLD_NOTICE, is_hold_notice
+from smtp_edge.core.dispatch.dsn import is_hold_notice
+from smtp_edge.core.queue.derive import HOLD_NOTICE
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.wait import Hold, Holder

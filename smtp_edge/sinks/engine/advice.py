@@ -17,5 +17,15 @@ class Advice:
     is_from_router: bool = False
     """True if the answer is that of a stand-in for the built-in router, as in a simulation. It binds no mail."""
 
+    def add(self, for_author: Advice) -> Advice:
+        """Return this advice with that for the author of the message's text, whose hosts come in place of its own.
+
+        A refusal of the author's mail is left out, because the message has another sender.
+        """
+        is_refusal = isinstance(for_author.answer, Unreachable) and for_author.answer.for_good
+        chosen = self if for_author.answer is None or is_refusal else for_author
+        avoided = (*self.avoided, *for_author.avoided)
+        return Advice(chosen.answer, avoided, (*self.avoided_here, *for_author.avoided_here), chosen.is_from_router)
+
 
 NO_ADVICE = Advice()

@@ -92,6 +92,8 @@ def _keep_sections(sections: dict[str, Any], draft: Draft) -> None:
     for kind in KEPT_SECTIONS:
         if isinstance(sections.get(kind), dict):
             draft.keep(kind, sections[kind])
+    if isinstance(queue := sections.get("queue"), dict):  # Postfix has no say in the number of copies
+        draft.update("queue", copies=queue.get("copies"))
 
 
 def _build_heading(report: ImportReport) -> list[str]:

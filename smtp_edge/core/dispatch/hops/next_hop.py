@@ -5,6 +5,7 @@ from router.priority import WORDS
 from router.waiting import WaitReason
 from smtp_edge.core.dispatch.refusals import may_return
 from smtp_edge.core.dispatch.waiting_delivery import Constraints, WaitingDelivery
+from smtp_edge.core.queue.derive import find_author
 from smtp_edge.sinks.api import RouteRequest
 
 OVERDUE_S = 3.5
@@ -84,4 +85,5 @@ def make_request(waiting: WaitingDelivery, constraints: Constraints, now: float)
         age_s=max(0.0, now - waiting.accepted_at),
         is_rest=waiting.is_rest,
         origin=entry.written_by,
+        follows_origin=find_author(entry) is not None,
     )

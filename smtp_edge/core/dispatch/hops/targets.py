@@ -6,6 +6,7 @@ from dataclasses import replace
 from gossip.linkstate import NodeId, Snapshot
 from router.decision import PEER, Hop, HopKind
 from router.sites.sites import Sites
+from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.config.presets import refuses_null_sender
 from smtp_edge.config.settings import DomainSettings, OAuthSettings, Settings, SmartHostSettings
 from smtp_edge.config.values.endpoints import Endpoint
@@ -13,6 +14,8 @@ from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.engine.unknown_hops import describe_unknown_hop
 
 ANY_DOMAIN = DomainSettings(name="*")
+
+_EVENTS_HOP_ID = f"{HopKind.SMART_HOST}:{EVENTS_CLASS}"
 
 
 class DeliveryTargets:
@@ -64,7 +67,12 @@ class DeliveryTargets:
         return self._hosts.get(hop_id) or self._peers.get(hop_id) or self._find_domain(hop_id)
 
     def find_named(self, hop_id: str) -> Hop | None:
-        """Return the hop with this id if `find` knows it, or if it is a smart host that is `elsewhere`."""
+        """Return the hop with this id if `find` knows it, or if it is a smart host that is `elsewhere`.
+
+        The endpoint of delivery events is left out, because it takes no mail.
+        """
+        if hop_id == _EVENTS_HOP_ID:
+            return None
         target = self.find(hop_id)
         return target.hop if target is not None else self._elsewhere.get(hop_id)
 

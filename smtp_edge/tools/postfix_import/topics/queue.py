@@ -22,6 +22,7 @@ def add_queue(main: Parameters, origin: str, draft: Draft) -> None:
     """Add [queue] and [dsn]. `origin` is the domain of addresses that have none."""
     lifetime_s = main.seconds("maximal_queue_lifetime", "d")
     lifetime_s = main.fit("maximal_queue_lifetime", lifetime_s, 60, LIFETIME_S_MAX, "queue.lifetime_s")
+    draft.update("queue", copies="auto")
     draft.update("queue", lifetime_s=lifetime_s, delay_notice_s=main.seconds("delay_warning_time", "h"))
     main.take("delay_warning_time", "queue.delay_notice_s")
     if main.is_set("bounce_queue_lifetime") and main.seconds("bounce_queue_lifetime", "d") < lifetime_s:

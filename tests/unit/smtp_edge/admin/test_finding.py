@@ -29,6 +29,7 @@ from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sql.transfer import decode_data
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
+from smtp_edge.core.queue.ways import Way
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
@@ -188,7 +189,9 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
     later = now + timedelta(seconds=1)
     two.b.run(
         two.b.view.store.adopt(
-            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a")))
+            [(copy, decode_data(copy))],
+            HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a"))),
+            way=Way.TAKEOVER,
         )
     )
     given_up = HistoryNote(later + timedelta(seconds=1), "moved", detail="taken over by relay-b")
@@ -221,7 +224,9 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
     later = now + timedelta(seconds=1)
     two.b.run(
         two.b.view.store.adopt(
-            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a")))
+            [(copy, decode_data(copy))],
+            HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a"))),
+            way=Way.TAKEOVER,
         )
     )
     two.a.run(two.a.view.store.give_up({new.entry.queue_id: 1}, HistoryNote(later, "moved", detail="taken over by b")))

@@ -106,7 +106,6 @@ async def test_a_sink_sees_the_routers_own_ranking() -> None:
     assert found == {
         "host:eu": (True, ("eu", "paid"), 0),
         "host:us": (True, (), 7),
-        "host:other": (False, (), 0),
     }
     assert sum(hop.weight for hop in ranking) == pytest.approx(1.0)
 

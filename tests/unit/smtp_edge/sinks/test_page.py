@@ -36,7 +36,9 @@ async def test_the_tests_on_the_page_pass(tmp_path: Path) -> None:
         for hop, tags, free in (("host:a", ("eu",), True), ("host:b", (), True), ("host:c", (), False))
     ]
     answer = await testing.route(module.ByUser(), sender="x@staff.example.org", ranking=ranked)
-    assert answer == api.Route((api.NextHop("host:a", 4.5), api.NextHop("host:b", 0.5)), weighted=True)
+    assert answer == api.Route(
+        (api.NextHop("host:a", 9), api.NextHop("host:b", 1), api.NextHop("host:c", 0)), weighted=True
+    )
 
 
 def load(name: str) -> Any:
@@ -86,7 +88,7 @@ async def test_the_learner_obeys_only_a_recent_hint_of_a_node(
         to = (api.Recipient("node@hints.invalid"),)
         await learner.route(api.RouteRequest("Q", sender, to, "default", 0, (), 0, stranger=stranger, age_s=age_s))
         answer = await testing.route(learner, recipients=["ann@big.example"])
-    assert answer == (api.Avoid(("host:main",)) if is_obeyed else None)
+    assert answer == (api.Avoid(("host:main",), temporary=True) if is_obeyed else None)
 
 
 @pytest.mark.slow

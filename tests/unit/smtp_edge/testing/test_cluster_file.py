@@ -40,6 +40,12 @@ def test_nothing_outside_is_left_of_a_file_with_every_feature():
     assert set(file.left_out) > {"store in [queue]", "[events]", "[[sink]] exec", "[[sink]] recipients (it sets ask)"}
 
 
+@pytest.mark.parametrize(("nodes", "reached_by", "doubts"), [({"gw": [], "b": []}, {"second": ["gw*"]}, 0), (2, {}, 1)])
+def test_reached_by_applies_if_it_names_a_node_of_the_test(nodes, reached_by, doubts):
+    file = read('smart_host = [{ name = "second", reached_by = ["gw*"] }]', nodes=nodes)
+    assert (file.reached_by, len(file.doubts)) == (reached_by, doubts)
+
+
 def test_somebody_has_decided_about_every_key():
     listed = {kind: {*KEPT.get(kind, ()), *REPLACED.get(kind, ())} for kind in KEPT | REPLACED}
     assert list_keys(Settings).keys() - listed == {"console", "events", "feedback_webhook", "metrics", "mta_sts"}

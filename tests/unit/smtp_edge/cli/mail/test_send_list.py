@@ -15,6 +15,7 @@ from smtp_edge.cli.mail.find_archived import print_archived
 from smtp_edge.tools import submit
 from smtp_edge.tools.resend_journal import find_journal, open_journal
 from smtp_edge.tools.resend_list import build_line
+from smtp_edge.tools.resend_routes import ResendRoutes
 from tests.support.servers.keeper import Keeper
 lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -103,13 +104,21 @@ def test_refused_mail_is_sent_by_the_next_run(
     assert (send(server).exit_code, list_copies(server)) == (0, COPIES)
 
 
+@pytest.mark.parametrize("words", [("--list", "lost"), ("--file", "1.eml", "--envelope")])
+def test_the_mail_of_a_login_is_not_sent_without_it(server: Keeper, words: tuple[str, ...]) -> None:
+    origin = b"X-smtpmesh-Origin: sender=shop@a.test user=shop\r\n"
+    Path("1.eml").write_bytes(Path("1.eml").read_bytes().replace(b"Subject:", origin + b"Subject:"))
+    result = send(server, *words)
+    assert (result.exit_code, "send it with --user shop" in result.stderr, server.messages) == (1, True, [])
+
+
 def test_only_the_refused_recipient_of_a_message_is_left(server: Keeper) -> None:
     def refuse_books(_sender: str, recipients: list[str], _content: bytes) -> submit.TestMail:
         codes = [250, *(452 if to == "books@a.test" else 250 for to in recipients), 250]
         return submit.TestMail("", "", [submit.StepReply("", code, "") for code in codes])
 
     with pytest.raises(SystemExit, match="75"):
-        send_list.send_list(Path("lost"), refuse_books)
+        send_list.send_list(Path("lost"), refuse_books, ResendRoutes(None, "", ""))
     assert (send(server).exit_code, list_copies(server)) == (0, [("1", "books@a.test")])
 
 

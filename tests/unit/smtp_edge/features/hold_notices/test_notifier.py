@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.dispatch.dsn import HOLD_NOTICE
+from smtp_edge.core.queue.derive import HOLD_NOTICE
 from smtp_edge.envelope import Client
 from smtp_edge.features.hold_notices import notifier
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message

@@ -14,7 +14,7 @@ from gossip.linkstate import WaitingMail
 from router.policy import PolicyRefusal, RoutePolicy
 from router.priority import Priority
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, plan_state
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry, plan_state
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
@@ -23,6 +23,7 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sql.wait_rows import decode_policy
 from smtp_edge.core.queue.wait import NO_WAIT
+from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from tests.support.servers.postgresql import PostgreSQL, postgresql
@@ -30,6 +31,7 @@ from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_e
 from tests.unit.smtp_edge.core.queue.custody_contract import build_transfer
 from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled
 from tests.unit.smtp_edge.features.postgres.claiming import claim_all
+from tests.unit.smtp_edge.simulation.rules_and_ways import play
 from tests.waiting import LIMIT_S, until
 
 pytest.importorskip("psycopg")
@@ -355,3 +357,22 @@ async def test_a_relay_whose_writer_has_failed_does_not_keep_its_mail(start: Sta
     await broken.put(build_new())
     broken._writer.recover = lambda: 1 / 0
     await until(lambda: other.entries_count == 1)
+
+
+@pytest.fixture
+def stored_with_rules() -> list[Claim]:
+    return play(Way.TAKEOVER).stored
+
+
+@pytest.mark.peer("initdb")
+async def test_a_takeover_keeps_each_restriction_and_origin(stored_with_rules: list[Claim], start: Start):
+    def read_rules(claims: list[Claim]) -> dict[object, object]:
+        return {claim.key: (claim.delivery.restriction, claim.entry.written_by) for claim in claims}
+
+    dead, heir = await start("mx1"), await start("mx2")
+    heir.on_ownership.refuse_mail = lambda *_: None
+    for claim in stored_with_rules:
+        await dead.put(NewEntry(claim.entry, (claim.delivery,)), claim=False)
+    await dead.close()
+    await until(lambda: heir.entries_count == len(stored_with_rules))
+    assert read_rules(list(await heir.list())) == read_rules(stored_with_rules)

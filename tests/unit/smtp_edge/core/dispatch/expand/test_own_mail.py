@@ -9,8 +9,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_transitions import OrderAction
-from smtp_edge.core.dispatch.dsn import build_dsn, is_report
+from smtp_edge.core.dispatch.dsn import build_dsn
 from smtp_edge.core.dispatch.originator import build_data
+from smtp_edge.core.queue.derive import is_report
 from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases

@@ -100,7 +100,7 @@ async def test_the_header_of_a_stranger_selects_no_route_for_the_copies_of_a_lis
         (claim,) = await bench.store.list()
         post = claim.entry
         envelope = replace(post.envelope, sender="talk-bounces@lists.example.org")
-        copies = Originator(bench.context).follow(
+        copies = await Originator(bench.context).follow(
             claim, envelope, post.data, AT, post.as_given, post.written_by.for_answer()
         )
     assert [delivery.class_id for delivery in copies.deliveries] == [route]
