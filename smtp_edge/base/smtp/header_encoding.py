@@ -31,6 +31,7 @@ import idna
 from smtp_edge.base.smtp.address_list import find_comment_end
 from smtp_edge.base.smtp.charsets import decode_strictly, guess_escaped
 from smtp_edge.base.smtp.mime_parameters import JoinedValue, group_sections, join_sections, split_sections, unquote
+from smtp_edge.base.smtp.transfer_encoding import decode_base64
 
 LINE_BYTES_MAX = 998
 """The longest line that a message may have, without its CRLF (RFC 5322 section 2.1.1)."""
@@ -344,7 +345,8 @@ def _decode_words(value: bytes) -> bytes:
         _, label, encoding, text, _ = word.split("?")
         is_between_words = after.isspace() and 2 * number < len(others)
         try:
-            content = binascii.a2b_qp(text, header=True) if encoding in "qQ" else binascii.a2b_base64(f"{text}==")
+            raw = text.encode("ascii")
+            content = binascii.a2b_qp(raw, header=True) if encoding in "qQ" else b"".join(decode_base64([raw]))
             pieces.append(decode_strictly(content, label.partition("*")[0]).encode())
         except LookupError, ValueError:
             return value

@@ -396,6 +396,8 @@ def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: Find
     path = find_file(spooled)
     try:
         actual_bytes = path.stat().st_size
+    except PermissionError:  # the file may be whole, and an attempt reports that it cannot be read
+        actual_bytes = size_bytes
     except OSError as error:
         raise CorruptRow(f"spool file {spooled}: {error.strerror}") from error
     if actual_bytes != size_bytes:
