@@ -37,12 +37,6 @@ class ArchivedEnvelope:
     recipients: tuple[str, ...]
 
 
-def split_envelope(content: bytes) -> tuple[ArchivedEnvelope | None, bytes]:
-    """Return the envelope with which a file begins, if it has one, and the message as it may be sent."""
-    envelope, _, message = split_file(content)
-    return envelope, message
-
-
 def split_file(content: bytes) -> tuple[ArchivedEnvelope | None, Origin | None, bytes]:
     """Return the envelope and the origin that a file records, and the message without their fields."""
     content = content.removeprefix(_BYTE_ORDER_MARK)
@@ -106,7 +100,7 @@ class ArchiveFolder:
         """Return the envelope and the Message-ID of a file."""
         with (self._folder / name).open("rb") as file:
             lines = list(takewhile(lambda line: line.rstrip(b"\r\n"), file))
-        envelope, header = split_envelope(b"".join(lines))
+        envelope, _, header = split_file(b"".join(lines))
         return envelope, find_message_id(header)
 
 

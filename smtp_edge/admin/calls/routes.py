@@ -33,7 +33,7 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.config.provider_demands import list_demanded_providers
 from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.core.queue.route_selectors import RouteSelectors
-from smtp_edge.envelope import Recipient
+from smtp_edge.envelope import Origin, Recipient
 from smtp_edge.node.facts import list_direct_failures
 from smtp_edge.node.node import Node
 from smtp_edge.sinks.api import RouteRequest
@@ -150,16 +150,19 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
 def _build_delivery(node: Node, request: pb.ExplainRequest, recipient: Recipient, class_id: str) -> RouteRequest:
     """Build the question for transport tables. Without a sender, tables of senders are skipped as for a stranger."""
     closed = {listener.name for listener in node.settings.listener if not lets_clients_relay(listener)}
+    sender = "" if request.sender == "<>" else request.sender
+    stranger = not request.sender or request.listener in closed
     return RouteRequest(
         queue_id="",
-        sender="" if request.sender == "<>" else request.sender,
+        sender=sender,
         recipients=(recipient,),
         class_id=class_id,
         size_bytes=request.size_bytes,
         trace=(),
         attempts=0,
         user=request.user,
-        stranger=not request.sender or request.listener in closed,
+        stranger=stranger,
+        origin=Origin.of_client(sender, request.user, stranger),
     )
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from smtp_edge.cli.mail.find_archived import _list_delivered
 from smtp_edge.envelope import Origin
 from smtp_edge.features.builtin_sinks.archive import envelope_fields
-from smtp_edge.tools.archive_files import ArchivedEnvelope, ArchiveFolder, split_envelope, split_file
+from smtp_edge.tools.archive_files import ArchivedEnvelope, ArchiveFolder, split_file
 lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 ADDRESSES = st.text("aü'+- >:", min_size=1).map('"{}"@a.test'.format)
@@ -30,24 +30,24 @@ def test_the_envelope_is_read_as_the_sink_has_written_it(sender, recipients):
     content = (
         envelope_fields(SimpleNamespace(envelope=envelope, stranger=False, origin=Origin(envelope.sender))) + MESSAGE
     )
-    assert split_envelope(content) == (ArchivedEnvelope(sender, tuple(recipients)), MESSAGE)
+    assert split_file(content) == (ArchivedEnvelope(sender, tuple(recipients)), None, MESSAGE)
 
 
 @given(
     st.lists(st.sampled_from([b"X-Envelope-To: blind", b"x-envelope-to : a,\n blind", b"Return-Path: <>", b"To: a"]))
 )
 def test_no_field_of_the_envelope_is_left_in_a_header(lines):
-    assert b"blind" not in split_envelope(b"\xef\xbb\xbf" + b"\n".join([*lines, b"", b"Text"]))[1]
+    assert b"blind" not in split_file(b"\xef\xbb\xbf" + b"\n".join([*lines, b"", b"Text"]))[2]
 
 
 @pytest.mark.parametrize("start", [b"\n", b"\r\n", b" \r\n\r\n", b"\xef\xbb\xbf\r\n"])
 def test_empty_lines_before_the_envelope_do_not_turn_it_into_text(start):
     content = start + b"X-Envelope-To: blind\r\nReturn-Path: <sue>\r\n" + MESSAGE
-    assert split_envelope(content) == (ArchivedEnvelope("sue", ("blind",)), MESSAGE)
+    assert split_file(content) == (ArchivedEnvelope("sue", ("blind",)), None, MESSAGE)
 
 
 def test_a_message_without_a_header_keeps_its_empty_line():
-    assert split_envelope(b"\r\nCode: 4711\r\n") == (None, b"\r\nCode: 4711\r\n")
+    assert split_file(b"\r\nCode: 4711\r\n") == (None, None, b"\r\nCode: 4711\r\n")
 
 
 def test_the_last_matching_file_before_the_acceptance_is_taken_once(tmp_path):

@@ -487,6 +487,21 @@ def test_a_parameter_that_is_often_harmless_is_named_where_it_matters(run: Impor
     assert run(main).missed == [missed]
 
 
+@pytest.mark.parametrize(("clients", "rewrites"), [("static:all", True), ("permit_mynetworks", False)])
+def test_a_strangers_header_is_rewritten_if_postfix_did_so(run: Import, clients: str, rewrites: bool) -> None:
+    result = run(f"canonical_maps = inline:{{a@a.test=b@a.test}}\nlocal_header_rewrite_clients = {clients}")
+    for_smtp = [sink for sink in result.toml["sink"] if sink.get("rule") != "listener=sendmail"]
+    assert any(sink["with"].get("strangers") for sink in for_smtp) is rewrites
+
+
+@pytest.mark.parametrize(("action", "strangers"), [("REPLACE From: a@a.test", True), ("IGNORE", None)])
+def test_header_checks_may_replace_a_strangers_author_as_in_postfix(
+    run: Import, action: str, strangers: object
+) -> None:
+    result = run(f"header_checks = regexp:{{{{/^From:/ {action}}}}}")
+    assert result.sink("header_checks")["with"].get("strangers") is strangers
+
+
 def test_canonical_maps_that_no_listener_applies_are_not_needed(run: Import) -> None:
     result = run("canonical_maps = inline:{a@a.test=b@a.test}\nreceive_override_options = no_address_mappings")
     assert (result.findings["canonical_maps"], result.missed) == (Outcome.NOT_NEEDED, [])
