@@ -1,5 +1,6 @@
 """Three nodes that `init` and `join` have made, before a smart host that defers or refuses some domains."""
 
+import re
 import smtplib
 from pathlib import Path
 from typing import Any
@@ -35,7 +36,7 @@ class SmartHost:
 
 
 class JoinedCluster:
-    """The running nodes. Unlike new nodes they keep subjects, and retry so late that deferred mail lies still."""
+    """The running nodes. Unlike new ones they keep subjects and no copies, and let deferred mail lie still."""
 
     def __init__(self, folder: Path) -> None:
         self.machines, self.host = Machines(folder), SmartHost()
@@ -51,8 +52,9 @@ class JoinedCluster:
             self.run("join", token, f"mx{number}", "--name", f"mx{number}", "--address", machines.address(number))
         assert inviting.wait(30) == 0
         for name in NAMES:
-            with (machines.folder / name / "node.toml").open("a") as config:
-                config.write(f"\n[queue]\nhistory_subjects = true\nretry_first_s = 600\n{queue_keys}")
+            config = machines.folder / name / "node.toml"
+            keys = f"history_subjects = true\nretry_first_s = 600\n{queue_keys}\n"
+            config.write_text(re.sub(r"(?m)^copies = .*\n", keys, config.read_text()))
             machines.serve(name)
             self.nodes[name] = machines.processes[-1]
         for name in NAMES:

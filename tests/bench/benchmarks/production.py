@@ -21,6 +21,7 @@ In `equal`, both relays do the same work.
     events     delivery events                                        nothing else
     dkim       the `dkim` sink, with RSA of 2,048 bits                OpenDKIM
     all        all three                                              OpenDKIM
+    table      all three, and a transport table names the next hop    OpenDKIM
     tls        all three, and clients use STARTTLS and AUTH           OpenDKIM and STARTTLS, without AUTH
     text       all three, with a third as many messages of 65 KiB     OpenDKIM
     html       as `text`, but indented HTML in 8 bit                  OpenDKIM
@@ -95,6 +96,11 @@ LIMIT = """
 by = "sender"
 limits = ["1000000 recipients/day"]
 """
+TABLE = """
+[[sink]]
+use = "transport"
+with = {{ tables = ["inline:{{example.net=smtp:[sink]}}"], hosts = {{ "[sink]" = "sink" }} }}
+"""
 EVENTS = """
 [events]
 url = "http://127.0.0.1:{endpoint}/events"
@@ -167,6 +173,7 @@ CASES = {
     "events": Case((EVENTS,)),
     "dkim": Case((DKIM,)),
     "all": Case(),
+    "table": Case((DKIM, LIMIT, EVENTS, TABLE)),
     "tls": Case(mix=Mix(4 * KIB, tls=True)),
     "text": replace(HTML, build=mail.build_text),
     "html": HTML,

@@ -2,6 +2,7 @@
 
 import re
 from pathlib import Path
+from typing import Any
 
 import smtp_edge
 
@@ -17,3 +18,10 @@ def block(language: str, word: str) -> str:
     """The one block of code that has the word."""
     (found,) = (text for text in blocks(language) if word in text)
     return found
+
+
+def load(name: str) -> Any:
+    """Return a class of the page."""
+    names: dict[str, Any] = {}
+    exec(block("python", f"class {name}("), names)
+    return names[name]

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import types
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,7 +13,7 @@ from smtp_edge.sinks import api, testing
 from smtp_edge.sinks.engine.chain import SinkOutage
 from smtp_edge.testing.process import SOURCE_ROOT
 from tests.closed_port import closed_port
-from tests.unit.smtp_edge.sinks.page import PAGE, block, blocks
+from tests.unit.smtp_edge.sinks.page import PAGE, blocks, load
 
 CODE = "\n\n".join(blocks("python"))
 
@@ -39,12 +38,6 @@ async def test_the_tests_on_the_page_pass(tmp_path: Path) -> None:
     assert answer == api.Route(
         (api.NextHop("host:a", 9), api.NextHop("host:b", 1), api.NextHop("host:c", 0)), weighted=True
     )
-
-
-def load(name: str) -> Any:
-    names: dict[str, Any] = {}
-    exec(block("python", f"class {name}("), names)
-    return names[name]
 
 
 async def test_the_footer_follows_the_decoded_text() -> None:
