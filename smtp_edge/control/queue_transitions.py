@@ -171,13 +171,8 @@ def decide(
         case OrderAction.MOVE if order.hop:  # the delivery is only divided here, and then handed over
             settlement = replace(plan_state(claim, DeliveryState.QUEUED, note), notes=())
         case OrderAction.MOVE:
-            freed = replace(
-                wait,
-                chosen_class=order.class_id,
-                binding=target.binding,
-                bound_by=reporting.reporter.node_id if target.binding else "",
-                named=(),
-            )
+            moved_by = reporting.reporter.node_id
+            freed = replace(wait, chosen_class=order.class_id, binding=target.binding, bound_by=moved_by, named=())
             moved = plan_state(claim, DeliveryState.DEFERRED, note, freed)
             due_at = None if wait.holds else at
             settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=target.policy)

@@ -162,7 +162,7 @@ class Restrictor:
     async def _foresee(self, claim: Claim, until: float) -> Restriction:
         """Return the restriction of mail that awaits expansion, from the rules for its present recipients.
 
-        Its targets are not known yet. So if those rules name hosts, it waits for a node that has the same rules.
+        Its targets are not known yet. So if any rule applies, it waits for a node that has the same rules.
         """
         delivery = claim.delivery
         groups = self._context.configuration.classifier.regroup(claim).groups
@@ -172,9 +172,9 @@ class Restrictor:
             RoutePolicy.combine, (replace(group.policy, above_bytes=0) for group in groups), delivery.policy
         )
         bindings = (restrict(self._context, part.waiting, _read_advice(part)).binding for part in parts)
-        is_bound = any(binding is not None and not binding.provider for binding in bindings)
-        return Restriction(
-            ANY_WAY if policy == ANY_WAY else policy, build_undecided(self._context) if is_bound else None
+        has_hosts = any(binding is not None and not binding.provider for binding in bindings)
+        return (
+            Restriction(policy, build_undecided(self._context)) if has_hosts or policy.confines_mail else UNRESTRICTED
         )
 
     async def _ask_until(self, claims: Iterable[Claim], until: float) -> list[_Part]:

@@ -4,10 +4,13 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
+from router.policy import ANY_WAY, RoutePolicy, RouteRule, RouteTable
 from smtp_edge.core.dispatch.restrict.restrictor import LATE_COUNT_MAX, PATIENCE_S
 from smtp_edge.core.queue.selection import Selection
 from smtp_edge.envelope import Recipient, Transfer
-from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink
+from smtp_edge.sinks.api import Message, NextHop, Route, RouteRequest, Sink
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.waiting import LIMIT_S, until
 
@@ -95,6 +98,22 @@ async def test_no_client_waits_for_a_sink_whose_last_answers_were_late(tmp_path:
         monkeypatch.setattr("smtp_edge.core.dispatch.restrict.restrictor.PATIENCE_S", 10 * LIMIT_S)
         async with asyncio.timeout(LIMIT_S):
             assert (await bench.acceptor.accept(message())).code == 250
+
+
+@pytest.mark.parametrize(("policy", "exits"), [(ANY_WAY, None), (RoutePolicy(transit=False), ())])
+async def test_mail_that_awaits_an_alias_has_the_rules_of_its_present_recipient(
+    tmp_path: Path, policy: RoutePolicy, exits: tuple[()] | None
+) -> None:
+    class Directory(Sink):
+        async def expand(self, message: Message) -> None:
+            await asyncio.Event().wait()
+
+    async with Bench(tmp_path, Directory()) as bench:
+        bench.reload(RouteTable([RouteRule("default", ("*",), ("h",), policy)]))
+        await bench.acceptor.accept(message())
+        (claim,) = (await bench.store.find(Selection(), 100)).found
+        binding = claim.delivery.wait.binding
+        assert (claim.delivery.policy, binding and binding.exits) == (policy, exits)
 
 
 async def test_a_transfer_whose_rules_cannot_be_read_stays_at_the_peer(tmp_path: Path) -> None:
