@@ -70,8 +70,8 @@ async def test_waiting_node_is_alive_but_not_ready_and_can_be_stopped(tmp_path: 
     pytest.importorskip("psycopg")
     create_node(NodePlan(tmp_path / "a", "a", "test", "127.0.0.1"), at=datetime.now(UTC))
     config = tmp_path / "a" / "node.toml"
-    more = f'[metrics]\nlisten = "127.0.0.1:0"\n[queue]\nstore = "postgresql://mail@127.0.0.1:{closed_port()}/mail"\n'
-    config.write_text(config.read_text() + more)
+    queue = f'[queue]\nstore = "postgresql://mail@127.0.0.1:{closed_port()}/mail"\n'
+    config.write_text(config.read_text().replace("[queue]\n", queue) + '[metrics]\nlisten = "127.0.0.1:0"\n')
     running = MachineNode(load_configuration(config)[0], config, Worker())
     node, stop = running.node, asyncio.Event()
     starting = asyncio.create_task(running.start(stop))

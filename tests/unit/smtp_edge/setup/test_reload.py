@@ -116,12 +116,12 @@ async def test_every_mistake_is_a_sentence_and_the_old_configuration_stays(
 ) -> None:
     await scene.reloader.start()
     before = scene.node.settings
-    scene.append("\n[limits]\nhops_max = 1\n[queue]\nretry_frist_s = 1\n")
+    scene.append("\n[limits]\nhops_max = 1\n[dsn]\nautor = 1\n")
     report = await scene.reloader.reload("sue")
     last = scene.path.read_text().count("\n")
     assert report.mistakes == (
         f"{scene.path}: limits.hops_max: must be at least 5 and at most 500, not 1 (line {last - 2})",
-        f"{scene.path}: queue.retry_frist_s: unknown key; did you mean retry_first_s? (line {last})",
+        f"{scene.path}: dsn.autor: unknown key; did you mean author? (line {last})",
     )
     assert scene.node.count == 0
     assert scene.node.settings is before

@@ -46,6 +46,15 @@ def test_a_whole_import_passes_check_config_and_keeps_the_password_private(copie
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
+def test_an_import_asks_for_second_copies_unless_the_node_has_its_own_number(copies: Path, tmp_path: Path) -> None:
+    config = tmp_path / "node/node.toml"
+    smtpmesh("import", "postfix", copies, "--to", config.parent)
+    assert tomllib.loads(config.read_text())["queue"]["copies"] == "auto"
+    config.write_text(config.read_text().replace('copies = "auto"', "copies = 1"))
+    smtpmesh("import", "postfix", copies, "--to", config.parent, "--replace")
+    assert tomllib.loads(config.read_text())["queue"]["copies"] == 1
+
+
 def test_a_trial_writes_nothing_and_a_difference_gives_exit_code_1(copies: Path, tmp_path: Path) -> None:
     (copies / "main.cf").write_text(MAIN + "soft_bounce = yes\n")
     before = set(tmp_path.rglob("*"))
