@@ -14,7 +14,7 @@ from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, RecipientOutcome
 from smtp_edge.core.queue.query import Field, Query, Searchable, build_condition, build_word_condition, split_words
 from smtp_edge.core.queue.tally import Counts, Tally
-from smtp_edge.envelope import Original, Recipient
+from smtp_edge.envelope import Origin, Original, Recipient
 from tests.bench.fuzzers.search_fuzz import one_input
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 
@@ -132,7 +132,7 @@ def test_providers_and_overflow_are_counted_in_fields_that_earlier_releases_igno
     ("changes", "count"),
     [
         ({}, 1),
-        ({"stranger": True}, 0),
+        ({"written_by": Origin.of_client("", "", True)}, 0),
         ({"generation": 1}, 0),
         ({"first_client": "192.0.2.7", "original": Original("spam@example.com", ())}, 0),
     ],
