@@ -71,5 +71,5 @@ class WatchedList[T](Watched[T]):
         return now if self._shortened == before else None
 
     def _watch_and_load(self) -> T:
-        has_writer(self._path)
+        has_writer(self._path)  # the next writer is seen only if the watch is there before it
         return self._load_list()

@@ -50,7 +50,10 @@ class Writers:
 
 def has_writer(path: Path) -> bool:
     """Return True if a program is writing a file. The first call for a file begins to watch it."""
-    return _get_writers(os.getpid()).is_open(path)
+    try:
+        return _get_writers(os.getpid()).is_open(path)
+    except ImportError:  # a Python that was compiled without libffi
+        return False
 
 
 @cache

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
-from gossip.pki.identity import IdentityError, TrustBundle, as_file
+from gossip.pki.identity import IdentityError, TrustBundle, find_key_file_fault
 from smtp_edge.base.runtime import tls_context
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.core.send.credential_files import CredentialFiles
@@ -91,8 +91,7 @@ def test_a_python_without_authorities_finds_those_of_the_system(
 def test_a_full_shared_memory_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("os.memfd_create", raising=False)
     monkeypatch.setattr("os.posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    with pytest.raises(OSError, match=r"space in /dev/shm .*: No space left"), as_file(b"key"):
-        pass
+    assert re.search(r"space in /dev/shm .*: No space left", find_key_file_fault())
 
 
 @pytest.mark.slow
