@@ -246,3 +246,13 @@ def test_what_if_leaves_half_of_a_rate_to_the_survivor_of_two_nodes(smtp_cluster
 
     half = pytest.approx(forecast() / 2, abs=0.01)
     wait_until(lambda: forecast("--down=mx2") == half, 30, "the news that mx2 uses the account too")
+
+
+@pytest.mark.smtp_cluster(
+    nodes={"branch": [], "gw": []},
+    settings='smart_host = [{ name = "main", reached_by = ["gw"] }, { name = "second", reached_by = ["gw"] }]',
+)
+def test_mail_leaves_from_the_node_that_reached_by_names(smtp_cluster):
+    smtp_cluster.node("branch").run("send", "ann@example.org")
+    mail = smtp_cluster.wait_for()
+    assert (mail.provider, mail.node) == ("main", "gw")

@@ -309,8 +309,7 @@ def _narrow(claim: Claim, recipients: tuple[Recipient, ...], **changes: object) 
 async def _note_providers(new: NewEntry) -> NewEntry:
     """Return a message whose deliveries name the providers that its header demands, which is too long to be kept."""
     header = await read_whole_header(new.entry.data)
-    deliveries = []
-    for delivery in new.deliveries:
-        providers = await asyncio.to_thread(list_providers, new.entry, delivery, header)
-        deliveries.append(delivery.but(wait=replace(delivery.wait, providers=providers)) if providers else delivery)
+    samples = {delivery.priority: delivery for delivery in new.deliveries}
+    demanded = {key: await asyncio.to_thread(list_providers, new.entry, item, header) for key, item in samples.items()}
+    deliveries = (item.but(wait=replace(item.wait, providers=demanded[item.priority])) for item in new.deliveries)
     return replace(new, deliveries=tuple(deliveries))
