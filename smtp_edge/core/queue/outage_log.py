@@ -9,14 +9,16 @@ times are seconds since 1970.
 import math
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice, pairwise
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
 
 from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S, Histogram
 from smtp_edge.core.queue.outage_terms import BLIND_S, FLAP_S, Kind
-from smtp_edge.core.queue.tally import QUARTER_S, UNSAVED_MAX
+from smtp_edge.core.queue.tally import LATEST_MAX, QUARTER_S, UNSAVED_MAX, Delivered
 
 RESUME_S = 60
 """A fault that returns within this time continues its spell, with an interruption."""
@@ -26,6 +28,8 @@ SLICE_S = 15
 """The longest slice of mail. It is the precision of the counts at a node that does not see an outage itself."""
 SLICES_MAX = 90
 """On a page with this many slices, a change of the faults begins no further one."""
+LATE_COUNT_S = 10
+"""The longest time from a delivery to the look that counts it. Mail that was never stored is counted in batches."""
 RENEW_S = 60
 """The time between two writes while nothing happens. After a crash, up to this much counts as not observed."""
 REASON_CHARACTERS_MAX = 300
@@ -139,16 +143,16 @@ class Page(Summary):
     slices: list[Slice] = []
 
     def copy(self) -> Page:
-        """Return a copy that another thread may read. It shares the slices that can no longer change."""
+        """Return a copy that another thread may read. It shares the earlier slices, which are only ever replaced."""
         copy = msgspec.convert(msgspec.to_builtins(msgspec.structs.replace(self, slices=self.slices[-1:])), Page)
         copy.slices[:0] = self.slices[:-1]
         return copy
 
 
 class OutageLog:
-    """The pages that are still in memory. `delays` are the running counts of delivered mail, by route and provider."""
+    """The pages that are still in memory. `delays` and `latest` are those of the running `Tally`."""
 
-    def __init__(self, delays: Mapping[tuple[str, str], Histogram]) -> None:
+    def __init__(self, delays: Mapping[tuple[str, str], Histogram], latest: Sequence[Delivered] = ()) -> None:
         self.pages: dict[int, Page] = {}
         """The current page and the unsaved ones, by their numbers."""
         self.seen: Mapping[Topic, Sight] = {}
@@ -156,6 +160,7 @@ class OutageLog:
         self.is_due = False
         """True if the pages should be written, even if no counts are."""
         self._delays = delays
+        self._latest = latest
         self._counted: dict[tuple[str, str], list[int]] = {}
         self._number = 0
         self._spells: dict[Topic, Spell] = {}
@@ -183,12 +188,15 @@ class OutageLog:
         page = self.pages[self._number]
         now_s = max(now_s, page.until_s)
         self._extend(page, {*seen, *lapsed}, now_s)
-        self._count_mail(page, seen)
+        self._move_late_counts(page, self._count_mail(page, seen))
+        for topic in seen.keys() - self.seen.keys():
+            self._divide_slice(page, _find_start(seen[topic], now_s))
         has_changed = any(topic.kind != Kind.WATCHED for topic in seen.keys() ^ self.seen.keys())
         if now_s >= page.start_s + QUARTER_S:
             page = self._turn_page(now_s)
         elif now_s - page.slices[-1].since_s >= SLICE_S or (has_changed and len(page.slices) < SLICES_MAX):
-            page.slices = [*(item for item in page.slices if item.mail), Slice(now_s, now_s, {})]
+            older = (item for item in page.slices[:-2] if item.mail)  # the last ones may still get late counts
+            page.slices = [*older, *page.slices[-2:], Slice(now_s, now_s, {})]
         for topic, sight in seen.items():
             self._note(page, topic, sight)
         self.seen = seen
@@ -226,12 +234,13 @@ class OutageLog:
                 spell.has_ended = True
                 spell.recoveries += 1
 
-    def _count_mail(self, page: Page, seen: Collection[Topic]) -> None:
-        """Add the mail since the last look to the last slice, unless its provider was drained then.
+    def _count_mail(self, page: Page, seen: Collection[Topic]) -> int:
+        """Add the mail since the last look to the last slice, unless its provider was drained then. Return its amount.
 
         Such mail was under way when the drain began, and is left out. If the drain has ended, the mail has left after
         that, and is counted at the next look.
         """
+        count = 0
         for (route, provider), histogram in self._delays.items():
             before = self._counted.get((route, provider), [0] * BUCKETS)
             drain = Topic(f"host:{provider}", Kind.DRAIN)
@@ -243,11 +252,39 @@ class OutageLog:
                 new = {place: n - before[place] for place, n in enumerate(histogram.counts) if n != before[place]}
                 add_mail(page.mail, {route: {provider: new}})
                 add_mail(page.slices[-1].mail, {route: {provider: new}})
+                count += sum(new.values())
+        return count
+
+    def _move_late_counts(self, page: Page, count: int) -> None:
+        """Move those of the last `count` recipients to earlier slices that were delivered then, and counted late."""
+        last = page.slices[-1]
+        if len(page.slices) == 1 or last.until_s - last.since_s > LATE_COUNT_S:
+            return
+        newest = list(islice(reversed(self._latest), count))
+        for place, (earlier, later) in enumerate(pairwise(page.slices)):
+            if last.since_s - later.since_s <= LATE_COUNT_S:
+                last, moved = _take_mail(last, newest, earlier.since_s, later.since_s)
+                add_mail(moved, earlier.mail)
+                page.slices[place] = Slice(earlier.since_s, earlier.until_s, moved)
+        page.slices[-1] = last
+
+    def _divide_slice(self, page: Page, at_s: float) -> None:
+        """Begin a slice at an earlier moment, at which a fault has begun, if the times of the mail since are known."""
+        place = bisect_left(page.slices, at_s, key=attrgetter("since_s")) - 1
+        whole = page.slices[place]
+        if place < 0 or at_s >= whole.until_s or len(page.slices) >= SLICES_MAX:
+            return
+        is_known = len(self._latest) < LATEST_MAX or self._latest[0][0].timestamp() < at_s
+        if not is_known:
+            return
+        end_s = math.inf if whole is page.slices[-1] else whole.until_s  # the time of a look is rounded
+        rest, moved = _take_mail(whole, self._latest, at_s, end_s)
+        page.slices[place : place + 1] = Slice(whole.since_s, at_s, rest.mail), Slice(at_s, whole.until_s, moved)
 
     def _note(self, page: Page, topic: Topic, sight: Sight) -> None:
         """Begin, resume or continue the spell of a topic at the end of a page."""
         spell = self._spells.get(topic)
-        since_s = page.until_s if topic in self.seen else round(page.until_s - min(sight.age_s, FLAP_S), 2)
+        since_s = page.until_s if topic in self.seen else _find_start(sight, page.until_s)
         if spell is None or not (topic in self.seen or _may_resume(spell, since_s)):
             spell = Spell(topic.subject, topic.kind, since_s, page.until_s, routes=sight.routes)
             spell.untested_before_s = 0.0 if topic in self.seen else round(sight.untested_before_s, 2)
@@ -268,6 +305,25 @@ class OutageLog:
         if sight.state:
             spell.add_reason(sight.state, sight.reason)
             spell.routes = tuple(sorted({*spell.routes, *sight.routes})) if spell.routes and sight.routes else ()
+
+
+def _take_mail(whole: Slice, delivered: Iterable[Delivered], since_s: float, until_s: float) -> tuple[Slice, Mail]:
+    """Return a slice without those of the `delivered` recipients that fall in a period, and the mail that it loses."""
+    wanted = Counter((key, bucket) for at, key, bucket in delivered if since_s <= at.timestamp() < until_s)
+    kept: Mail = {}
+    taken: Mail = {}
+    for route, providers in whole.mail.items():
+        for provider, buckets in providers.items():
+            moved = Counter(buckets) & Counter({bucket: wanted[(route, provider), bucket] for bucket in buckets})
+            for mail, counts in ((kept, Counter(buckets) - moved), (taken, moved)):
+                if counts:
+                    add_mail(mail, {route: {provider: counts}})
+    return Slice(whole.since_s, whole.until_s, kept), taken
+
+
+def _find_start(sight: Sight, now_s: float) -> float:
+    """Return when a fault has begun that is seen for the first time."""
+    return round(now_s - min(sight.age_s, FLAP_S), 2)
 
 
 def _may_resume(spell: Spell, since_s: float) -> bool:
@@ -324,6 +380,13 @@ def count_mail(
                     if bucket >= bucket_min:
                         counts[provider][bucket] += count
     return counts
+
+
+def list_estimated(pages: Iterable[Summary], since_s: float, until_s: float, routes: Collection[str]) -> set[str]:
+    """Return the providers whose count for a period is an estimate, because an end of it lies within their slice."""
+    parts = (part for page in pages for part in (page.slices if isinstance(page, Page) else [page]))
+    divided = (part for part in parts if any(part.since_s < end_s < part.until_s for end_s in (since_s, until_s)))
+    return {name for part in divided for route in part.mail.keys() & (routes or part.mail) for name in part.mail[route]}
 
 
 def _select_slices(pages: Iterable[Summary], since_s: float, until_s: float) -> Iterator[Slice | Summary]:

@@ -1,5 +1,6 @@
 """What the commands and the console say about drains and outages is true of a simulated cluster."""
 
+import random
 from functools import partial
 from types import SimpleNamespace
 
@@ -205,3 +206,21 @@ def test_a_drain_names_no_peer_for_mail_that_is_bound_to_a_host_of_the_node(mesh
     mesh.run(6.5)
     progress = ask_for(mesh, "GetDrain", "a")
     assert ["own" in item.reason for item in (*progress.classes, *progress.deliveries)] == [True, True]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_mail_of_an_outage_is_what_the_spare_has_received_in_its_period(mesh, seed):
+    draw = random.Random(seed)
+    mesh.host("main")
+    mesh.host("spare", cost=100)
+    mesh.relay("a", exits=["main", "spare"])
+    mesh.load("a", draw.choice([1, 3]), even=True)
+    since = draw.uniform(20, 35)
+    until = since + draw.uniform(10, 90)
+    mesh.kill("main", at=since)
+    mesh.restart("main", at=until)
+    mesh.run(until + 40)
+    start_s = mesh._runner.run(mesh.relays["a"].call(read_clock)) - mesh.now
+    (outage,) = list_outages(mesh, "a")
+    received = sum(outage.since_unix_s <= start_s + at < outage.until_unix_s for at in mesh.ledger.by_host["spare"])
+    assert f"spare took {received} recipients" in " ".join(outage_words.describe_mail(outage))
