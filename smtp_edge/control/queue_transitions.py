@@ -23,7 +23,7 @@ from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.classify import plan_split
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, plan_state
+from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, Settlement, plan_state
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
@@ -96,9 +96,14 @@ class QueueOrder:
     hold: Hold | None = None
     """The hold of the stop or limit that gives the order. None if an operator does."""
 
+    @property
+    def signature(self) -> str:
+        """Who has given the order, and why."""
+        return f"by {self.by}: {self.reason}" if self.reason else f"by {self.by}"
+
     def build_note(self, at: datetime) -> HistoryNote:
         """Build the line that records this order in a message's history."""
-        detail = f"by {self.by}: {self.reason}" if self.reason else f"by {self.by}"
+        detail = self.signature
         if self.class_id:
             detail = f"to {self.class_id} {detail}"
         return HistoryNote(at, NOTES[self.action.value], detail=detail)
@@ -124,10 +129,10 @@ def plan_release(order: QueueOrder, claim: Claim, hooks: Hooks) -> Wait | None:
     return wait.release(own).hold(stops) if own is not None and own in wait.holds else None
 
 
-def change_holds(action: OrderAction, wait: Wait) -> Wait | None:
+def change_holds(order: QueueOrder, wait: Wait) -> Wait | None:
     """Return the record after an operator's hold or release while no sender is stopped, or None to ask `decide`."""
-    if action is OrderAction.HOLD:
-        return None if BY_OPERATOR in wait.holds else wait.hold([BY_OPERATOR])
+    if order.action is OrderAction.HOLD:
+        return None if BY_OPERATOR in wait.holds else _add_hold(order, wait)
     return wait.release(wait.holds[0]) if len(wait.holds) == 1 else None
 
 
@@ -153,7 +158,7 @@ def decide(
         note = replace(note, detail=f"{note.detail} (only for {_name_some(selected)})")
     match order.action:
         case OrderAction.HOLD:
-            settlement = plan_state(claim, DeliveryState.HELD, note, wait.hold([order.hold or BY_OPERATOR]))
+            settlement = plan_state(claim, DeliveryState.HELD, note, _add_hold(order, wait))
         case OrderAction.RELEASE:
             released = plan_release(order, claim, hooks)
             if released is None:
@@ -176,10 +181,23 @@ def decide(
             moved = plan_state(claim, DeliveryState.DEFERRED, note, freed)
             due_at = None if wait.holds else at
             settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=target.policy)
-    if hooks.settling and (settlement.state.final or order.action is OrderAction.HOLD):
-        explained = replace(settlement, reply=f"{note.event} {note.detail}")
-        settlement = replace(settlement, reports=hooks.complete(claim, explained, at).reports)
-    return OperatorDecision(before, settlement, division)
+    return OperatorDecision(before, _explain(settlement, claim, note, hooks), division)
+
+
+def _explain(settlement: Settlement, claim: Claim, note: HistoryNote, hooks: Hooks) -> Settlement:
+    """Give an order as the last reply of a delivery that it ends. Add the sinks' reports on an end or a hold."""
+    explained = replace(settlement, reply=note.describe_order())
+    if settlement.state.final:
+        settlement = explained
+    if hooks.settling and (settlement.state.final or note.event == HistoryEvent.HELD):
+        settlement = replace(settlement, reports=hooks.complete(claim, explained, note.at).reports)
+    return settlement
+
+
+def _add_hold(order: QueueOrder, wait: Wait) -> Wait:
+    if order.hold is not None:
+        return wait.hold([order.hold])
+    return replace(wait.hold([BY_OPERATOR]), held_by=order.signature)
 
 
 def _is_meant(hold: Hold, named: Hold) -> bool:

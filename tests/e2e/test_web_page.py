@@ -5,6 +5,7 @@ import smtplib
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import urljoin
 
 import pytest
 from playwright.sync_api import Locator, Page, expect, sync_playwright
@@ -229,6 +230,34 @@ def test_a_sender_is_stopped_everywhere_and_resumed(cluster: JoinedCluster, page
     expect(page.get_by_role("dialog")).to_contain_text("would release 3 deliveries")
     confirm(page, "Resume", "3 deliveries released")
     wait_until(lambda: recipients <= set(cluster.host.delivered), 30, "the released mail is delivered")
+
+
+def test_a_message_that_was_opened_for_one_recipient_changes_only_that_one(cluster: JoinedCluster, page: Page) -> None:
+    cluster.host.replies |= {"quota.example": "452 4.2.2 over quota", "busy.example": "450 4.2.1 mailbox is busy"}
+    with cluster.connect("mx1") as client:
+        client.sendmail("trio@example.org", ["ann@quota.example", "bob@busy.example", "eve@busy.example"], "\r\n")
+    queue = show(page, "queue?from=trio@example.org")
+    expect(queue).to_contain_text(re.compile("ann@quota.example: .*over quota.*bob@busy.example and 1 more: .*is busy"))
+    press(page, queue.get_by_role("button", name="Remove"))
+    expect(page.get_by_role("dialog")).to_contain_text("Remove 1 delivery to 3 recipients?")
+    page.keyboard.press("Escape")
+
+    find(page, "bob@busy.example")
+    wait = page.get_by_role("region", name="Why it waits at mx1")
+    expect(wait).to_contain_text("mailbox is busy")
+    expect(wait).not_to_contain_text("over quota")
+    press(page, wait.get_by_role("button", name="Remove for 1 recipient"))
+    confirm(page, "Remove 1", "1 delivery removed")
+    queue = show(page, "queue?from=trio@example.org")
+    expect(queue).to_contain_text(re.compile("ann@quota.example: .*eve@busy.example: "))
+    expect(queue).not_to_contain_text("bob@")
+
+    assert page.request.post(urljoin(page.url, "stop"), data={"order": "stop", "name": "trio@example.org"}).ok
+    stops = show(page, "senders").get_by_role("region", name="Stopped senders")
+    press(page, stops.get_by_role("button", name="Remove mail"))
+    confirm(page, "Remove mail", "1 delivery removed")
+    press(page, stops.get_by_role("button", name="Resume"))
+    confirm(page, "Resume", "0 deliveries released")
 
 
 TIERED = """

@@ -18,7 +18,7 @@ from smtp_edge.admin.client.connection import READER_HEADER
 from smtp_edge.admin.client.outages import DAY_S, OUTAGES_MAX, add_counts, merge_sightings, plan_counts, plan_sightings
 from smtp_edge.base.monitoring.histogram import BUCKETS
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.outage_log import Page, Summary, count_mail, find_quarter, join_spells
+from smtp_edge.core.queue.outage_log import Page, Summary, count_mail, find_quarter, join_spells, list_estimated
 from smtp_edge.node.events import NamedEvent
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -73,8 +73,10 @@ async def get_delivered(node: Node, request: pb.GetDeliveredRequest) -> pb.GetDe
         providers = response.periods.add().providers
         routes = set(period.routes)
         mail = count_mail(pages, period.since_unix_s, period.until_unix_s, routes, only_backlog=period.only_backlog)
-        for name, counts in mail.items():
-            providers.add(provider=name, recipients=counts.total(), delay_counts=[counts[n] for n in range(BUCKETS)])
+        estimated = list_estimated(pages, period.since_unix_s, period.until_unix_s, routes)
+        for name in dict.fromkeys([*mail, *sorted(estimated)]):
+            counts = [mail[name][bucket] for bucket in range(BUCKETS)]
+            providers.add(provider=name, recipients=sum(counts), delay_counts=counts, is_estimate=name in estimated)
         await asyncio.sleep(0)  # mail goes on between the periods
     return response
 

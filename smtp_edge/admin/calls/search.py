@@ -14,6 +14,7 @@ from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
 from smtp_edge.admin.responses.records import convert_mail, convert_refusal, find_members, narrow_recipients
 from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S
+from smtp_edge.core.queue.naming import Naming
 from smtp_edge.core.queue.query import (
     COPIES_MAX,
     AttemptFilter,
@@ -84,9 +85,10 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
         response.before = page.before
     response.finished_since, response.refused_since = map(convert_time, await finder.find_reach())
     span = compute_span(query)
-    recipients = build_condition(Field.RECIPIENT, request.filter.recipients)
-    named = recipients or build_condition(Field.RECIPIENT, request.filter.words)
+    naming = Naming.read(request.filter.recipients, request.filter.words)
     for item in items:
+        has_texts = query.matches(item.facts)
+        named = naming.select_stored(item.facts) if has_texts or naming.required else set()
         members = [] if isinstance(item, FoundRefusal) else find_members(item, named)
         if isinstance(item, FoundRefusal):
             record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
@@ -100,9 +102,9 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
                 members=members,
                 find_cause=node.dispatcher.describe_cause,
             )
-        wanted = named if members else recipients
-        narrow_recipients(record, item.facts, wanted, named, request.recipients_max or RECIPIENTS_DEFAULT)
-        record.matches = span.first_id <= item.queue_id < span.end_id and query.matches(item.facts)
+        count_max = request.recipients_max or RECIPIENTS_DEFAULT
+        narrow_recipients(record, named, count_max, only_named=bool(members or naming.required))
+        record.matches = span.first_id <= item.queue_id < span.end_id and has_texts
         record.matches &= _has_name_and_status(record, query)
         record.matches &= not (request.origins and query.attempt)  # a look-up does not check the attempts
         if record.matches or request.origins:
@@ -260,10 +262,13 @@ def _get_minutes(counts: Counts) -> Mapping[str, Mapping[int, Sequence[int]]]:
 
 
 def _has_name_and_status(record: pb.MailRecord, query: Query) -> bool:
-    """Return True if a record meets the query's conditions on ids, statuses and providers."""
+    """Return True if a record meets the query's conditions on ids, statuses and providers.
+
+    If the search names some recipients, one of these must meet them.
+    """
     if query.names and record.queue_id not in query.names and record.origin not in query.names:
         return False
-    outcomes = list(record.outcomes)
+    outcomes = [outcome for outcome in record.outcomes if outcome.named_count] or list(record.outcomes)
     attempt = query.attempt
     if attempt and attempt.providers and not attempt.failed:
         # Mail that a wanted provider was only tried for, and that went on to another provider, does not match.

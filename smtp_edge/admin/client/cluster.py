@@ -236,6 +236,11 @@ def _refuse_unknown(members: Sequence[pb.Node], names: Collection[str]) -> list[
     ]
 
 
+def has_retired(member: pb.Node) -> bool:
+    """Return True if a member was drained until it was empty and then stopped, as `smtpmesh node leave` does it."""
+    return member.state == "left" and member.draining and not any(item.count for item in member.waiting)
+
+
 def _is_expected(member: pb.Node) -> bool:
     """Return False for a node that has left, unless it has left mail behind that a command would silently miss."""
     return member.state not in ("left", "revoked") or bool(omit_events(member.waiting))

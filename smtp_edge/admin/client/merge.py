@@ -14,7 +14,8 @@ from smtp_edge.core.queue.history_lines import (
     EXPANSION,
     HistoryEvent,
 )
-from smtp_edge.core.queue.query import COPIES_MAX, Field, build_condition, matches_recipient
+from smtp_edge.core.queue.naming import Naming
+from smtp_edge.core.queue.query import COPIES_MAX
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 BY_URGENCY = (
@@ -67,10 +68,10 @@ def drop_other_members(records: Sequence[pb.MailRecord], wanted: pb.MailFilter) 
 
     A peer that has got only a few copies cannot tell that they belong to a large message.
     """
-    named = build_condition(Field.RECIPIENT, wanted.recipients or wanted.words)
+    naming = Naming.read(wanted.recipients, wanted.words)
 
     def is_named(record: pb.MailRecord) -> bool:
-        return bool(named) and matches_recipient(named, list(record.recipients))
+        return bool(naming.select(record.sender, record.recipients))
 
     large = {record.origin for record in records if record.recipient_count > COPIES_MAX and is_named(record)}
 

@@ -1,6 +1,6 @@
 """Computes messages per second from the nodes' cumulative delivery counters."""
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -39,8 +39,8 @@ class _Step(NamedTuple):
 
     ended_at: float
     length_s: float
-    growth: Mapping[Key, int]
-    """How much each counter grew."""
+    growth: Mapping[str, Mapping[Key, int]]
+    """How much each counter grew, for each node that is in both samples."""
 
 
 class Rates:
@@ -49,37 +49,41 @@ class Rates:
     def __init__(self) -> None:
         self._steps: deque[_Step] = deque()
         """The intervals that ended within the last `WINDOW_S`, oldest first."""
-        self._last: dict[str, tuple[float, Mapping[Key, int]]] = {}
-        """For each node, the time and counters of its latest sample."""
+        self._last_at = 0.0
+        self._last: Mapping[str, Mapping[Key, int]] = {}
+        """The latest sample."""
         self.unmeasured: set[str] = set()
-        """The nodes that the latest sample has for the first time. Their rates are not known yet."""
+        """The nodes that are in the latest sample, but not in the one before. Their rates are not known yet."""
 
     def record(self, at: float, counts: Mapping[str, Mapping[Key, int]]) -> None:
         """Add a sample taken at `at`. `counts` has the counters since start-up of each node that answered."""
-        growth: dict[Key, int] = {}
-        length_s = 0.0
         self.unmeasured = counts.keys() - self._last.keys()
-        for relay, current in counts.items():
-            before_at, before = self._last.get(relay, (at, current))
-            length_s = max(length_s, at - before_at)
-            restarted = any(current.get(key, 0) < count for key, count in before.items())
-            for key, count in current.items():
-                increase = count if restarted else count - before.get(key, 0)
-                if increase:
-                    growth[key] = increase
-            self._last[relay] = at, current
-        if length_s:
-            self._steps.append(_Step(at, length_s, growth))
+        growth = {relay: _subtract(counts[relay], self._last[relay]) for relay in counts.keys() & self._last.keys()}
+        if growth and at > self._last_at:
+            self._steps.append(_Step(at, at - self._last_at, growth))
+        self._last_at = at
+        self._last = counts
         while self._steps and self._steps[0].ended_at <= at - WINDOW_S:
             self._steps.popleft()
 
     def read(self) -> dict[Key, float]:
-        """Return the rate in messages per second of each counter that grew within the last `WINDOW_S`."""
-        total_s = sum(step.length_s for step in self._steps)
+        """Return the rate in messages per second of each counter that grew within the last `WINDOW_S`.
+
+        It is the mean over the time in which the counter's node has answered.
+        """
+        measured_s: dict[str, float] = defaultdict(float)
         counts: Counter[Key] = Counter()
         for step in self._steps:
-            counts.update(step.growth)
-        return {key: count / total_s for key, count in counts.items()}
+            for relay, growth in step.growth.items():
+                measured_s[relay] += step.length_s
+                counts.update(growth)
+        return {key: count / measured_s[key.relay] for key, count in counts.items() if key.relay in self._last}
+
+
+def _subtract(current: Mapping[Key, int], before: Mapping[Key, int]) -> Counter[Key]:
+    """Return how much the counters of a node have grown. If one has fallen, the node has restarted."""
+    has_restarted = any(current.get(key, 0) < count for key, count in before.items())
+    return Counter(current) - Counter(None if has_restarted else before)
 
 
 def read_counters(relay: str, status: pb.GetStatusResponse) -> dict[Key, int]:

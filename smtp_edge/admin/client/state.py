@@ -13,6 +13,7 @@ from typing import Literal, NamedTuple
 from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX
 from router.hop_ids import HOST_PREFIX, PEER_PREFIX, name_hop
 from router.hop_states import HopState
+from smtp_edge.admin.client.cluster import has_retired
 from smtp_edge.admin.client.rates import Figure, Key
 from smtp_edge.admin.client.sample import Sample
 from smtp_edge.admin.wording import CLOSED_STATES, omit_events
@@ -25,7 +26,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 Tone = Literal["good", "dim", "info", "warn", "bad"]
 
 DEPARTED = {"left": "has left", "revoked": "is revoked"}
-"""The states of nodes that are no longer part of the cluster, with their descriptions."""
+"""The states of nodes that have said goodbye or were expelled, with the words for one that is not expected back."""
 RELAY_STATES = {Cause.QUEUE_FAILS: "accepts no mail", Cause.OVERLOADED: "accepts no mail", Cause.DRAINING: "draining"}
 """The words for a node that is the subject of a finding. The first that applies is shown."""
 MILD_TONES: Mapping[str, Tone] = {HopState.DRAINING: "info", HopState.OUT_OF_QUOTA: "warn"}
@@ -39,6 +40,9 @@ class Status:
     tone: Tone
     text: str
     detail: str = ""
+
+
+DRAINED_WITHOUT_NODE = Status("info", HopState.DRAINING.words, "It has no reachable node.")
 
 
 class ExitLink(NamedTuple):
@@ -58,6 +62,8 @@ class Relay:
     status: Status
     listed: bool
     """False if it has left or is revoked."""
+    is_stopped: bool
+    """True if it was stopped in an orderly way, and is expected back."""
     present: bool
     """True if it runs, as far as gossip knows."""
     asked: bool
@@ -80,6 +86,8 @@ class Provider:
     in_use: bool
     """True if it takes mail from any of them."""
     draining_for: Sequence[str]
+    is_drained: bool
+    """True if an order for the cluster drains it, even if no running node has a link to it."""
     is_set_aside: bool
     mps: Figure
 
@@ -116,9 +124,10 @@ def build_state(sample: Sample, rates: Mapping[Key, float], unmeasured: Collecti
     present = {relay.name for relay in relays if relay.present}
     unknown = {name for name in present if name not in sample.relays or name in unmeasured}
     flows = _sum_flows(rates)
-    links = _list_links(sample, present, flows)
+    drained = _list_drained(sample)
+    links = {hop: list[ExitLink]() for hop in drained} | _list_links(sample, present, flows)
     hops = sorted(links, key=lambda hop: (hop == ALL_DOMAINS, split_numbers(hop)))
-    providers = [_build_provider(hop, links[hop], flows, unknown) for hop in hops]
+    providers = [_build_provider(hop, links[hop], flows, unknown, is_drained=hop in drained) for hop in hops]
     return ClusterState(relays, providers, _build_totals(relays, providers, rates, unknown))
 
 
@@ -153,11 +162,13 @@ def _build_relay(node: pb.Node, sample: Sample, rates: Mapping[Key, float]) -> R
     answers = sample.relays.get(node.name)
     backlogs = omit_events(answers.queue.classes if answers is not None else node.waiting)
     present = node.state != "unreachable" and node.state not in DEPARTED
+    is_stopped = _is_stopped(node, sample.nodes)
     return Relay(
         name=node.name or node.node_id[:8],
         node_id=node.node_id,
         status=_describe_relay(node, sample),
-        listed=node.state not in DEPARTED,
+        listed=is_stopped or node.state not in DEPARTED,
+        is_stopped=is_stopped,
         present=present,
         asked=answers is not None,
         draining=answers.status.orders.HasField("drain") if answers is not None else node.draining,
@@ -166,6 +177,14 @@ def _build_relay(node: pb.Node, sample: Sample, rates: Mapping[Key, float]) -> R
         oldest_s=round(max((backlog.oldest_s for backlog in backlogs if backlog.count), default=0)),
         held=answers.queue.held if answers is not None else 0,
     )
+
+
+def _is_stopped(node: pb.Node, nodes: Sequence[pb.Node]) -> bool:
+    """Return True if a node has stopped without retiring, and no other of its name has taken its place."""
+    if node.state != "left":
+        return False
+    successors = (other for other in nodes if other.state not in DEPARTED or has_retired(other))
+    return (node.machine or node.name) not in {other.machine or other.name for other in successors}
 
 
 def _measure_clients(node: pb.Node, sample: Sample, rates: Mapping[Key, float]) -> float:
@@ -187,6 +206,8 @@ def _find_states(name: str, sample: Sample) -> list[tuple[Finding, str]]:
 
 
 def _describe_relay(node: pb.Node, sample: Sample) -> Status:
+    if _is_stopped(node, sample.nodes):
+        return Status("warn", "stopped", f"for {duration(node.since_s)}")
     if node.state in DEPARTED:
         return Status("dim", DEPARTED[node.state])
     if node.state == "unreachable":
@@ -227,6 +248,12 @@ def _list_links(sample: Sample, present: set[str], flows: Collection[tuple[str, 
     return {hop: [links[origin] for origin in sorted(links)] for hop, links in by_hop.items()}
 
 
+def _list_drained(sample: Sample) -> set[str]:
+    """Return the ids of the smart hosts that an order for the cluster drains."""
+    drains = (drain for answers in sample.relays.values() for drain in answers.status.orders.hosts)
+    return {HOST_PREFIX + drain.host for drain in drains if drain.order.cluster}
+
+
 def _list_configured(sample: Sample) -> set[str]:
     """Return the ids of the smart hosts of all routes, wherever they are."""
     routes = (route for answers in sample.relays.values() for route in answers.routes.routes)
@@ -253,7 +280,7 @@ def _read_links(sample: Sample) -> Iterator[tuple[str, ExitLink]]:
 
 
 def _build_provider(
-    hop: str, links: Sequence[ExitLink], flows: Mapping[tuple[str, str], float], unknown: set[str]
+    hop: str, links: Sequence[ExitLink], flows: Mapping[tuple[str, str], float], unknown: set[str], *, is_drained: bool
 ) -> Provider:
     # A rate is a mean over some seconds, so it would outlast a link that has closed.
     working = [link.origin for link in links if link.state not in CLOSED_STATES]
@@ -263,11 +290,12 @@ def _build_provider(
     )
     return Provider(
         name=name_hop(hop),
-        status=describe_provider(links, mps),
+        status=DRAINED_WITHOUT_NODE if is_drained and not links else describe_provider(links, mps),
         direct=hop == ALL_DOMAINS,
         relays=[link.origin for link in links],
         in_use=_takes_mail(links),
         draining_for=_list_origins(links, HopState.DRAINING),
+        is_drained=is_drained,
         is_set_aside=bool(_list_origins(links, HopState.SET_ASIDE)),
         mps=mps,
     )
@@ -303,7 +331,7 @@ def _build_totals(
     lacks = tuple(sorted(unknown))
     unasked = tuple(relay.name for relay in present if not relay.asked)
     absent = [relay for relay in relays if not relay.present]
-    away = tuple(relay.name for relay in absent if relay.listed or relay.waiting)
+    away = tuple(relay.name for relay in absent if (relay.listed and not relay.is_stopped) or relay.waiting)
     attempts = [key for key in rates if key.hop and key.class_id != EVENTS_CLASS]
     return Totals(
         clients_mps=Figure(round(sum(relay.clients_mps for relay in present), 1), () if unasked else lacks),

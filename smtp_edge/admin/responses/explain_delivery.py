@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import NamedTuple
 
-from router.addresses import canonical_address
 from router.decision import CandidateVerdict, HopKind, HopState
 from router.explain.reports import Candidate, Decision, RouteRow
 from router.hop_ids import name_hop
@@ -21,7 +20,6 @@ from smtp_edge.admin.wording import describe_backlog, describe_overflow, is_stop
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
-from smtp_edge.core.dispatch.settle.settlement import FATES_MAX
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.history_lines import (
     AttemptLine,
@@ -31,11 +29,9 @@ from smtp_edge.core.queue.history_lines import (
     split_reading,
 )
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.core.queue.wait import ALSO, SINK_FAILURES_MAX, Holder, reword_hold
+from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Holder, reword_hold
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
-PARTLY_BOUNCED = "partly bounced"
-"""What is shown in place of the state `relayed` if some recipients of a delivery have bounced."""
 FINISHED = "nothing: this node has finished with it"
 ATTEMPTS = (HistoryEvent.ATTEMPT, HistoryEvent.RELAYED)
 ORDERS = (HistoryEvent.HELD, HistoryEvent.RELEASED)
@@ -125,22 +121,22 @@ def sample_deliveries(history: MessageHistory, count_max: int) -> MessageHistory
     if not count_max:
         return history
     seen = Counter[tuple[DeliveryState, str]]()
-    ranks = {}
-    for delivery in history.deliveries:
+    ranks = []
+    for number, delivery in enumerate(history.deliveries):
         kind = delivery.state, delivery.class_id
         seen[kind] += 1
-        ranks[delivery.copy] = delivery.state.final, seen[kind]
-    chosen = set(sorted(ranks, key=ranks.__getitem__)[:count_max])
-    return replace(history, deliveries=tuple(delivery for delivery in history.deliveries if delivery.copy in chosen))
+        ranks.append((delivery.state.final, seen[kind], number))
+    chosen = sorted(number for *_, number in sorted(ranks)[:count_max])
+    return replace(history, deliveries=tuple(history.deliveries[number] for number in chosen))
 
 
 def divide_history(history: MessageHistory) -> Iterator[tuple[QueuedDelivery, MessageHistory]]:
     """Yield each delivery with the lines of history that can explain it, which are few even for a large list.
 
-    These are the lines that name the delivery, the last line about its last hop, the last line of each event, and the
-    first and last acceptance with the delivery's reply.
+    These are the last line about its last hop, the last line of each event, the order that has held or ended it, and
+    the first and last acceptance with the delivery's reply.
     """
-    by_copy = defaultdict[int, list[int]](list)
+    orders: dict[str, int] = {}
     last_by_hop: dict[str, int] = {}
     last_by_event: dict[tuple[str, bool], int] = {}
     acceptances = defaultdict[tuple[str, str], list[int]](list)
@@ -149,11 +145,13 @@ def divide_history(history: MessageHistory) -> Iterator[tuple[QueuedDelivery, Me
             acceptances[note.hop, note.reply].append(number)
         last_by_hop[note.hop] = number
         last_by_event[note.event, bool(note.detail and not note.cause)] = number
-        if line := RecipientsLine.read(note.detail):
-            by_copy[line.copy].append(number)
+        orders[note.describe_order()] = number
     for delivery in history.deliveries:
         own = acceptances[delivery.last_hop, delivery.wait.reply]
-        numbers = {*last_by_event.values(), *by_copy.get(delivery.copy, ()), *own[:1], *own[-1:]}
+        numbers = {*last_by_event.values(), *own[:1], *own[-1:]}
+        numbers.update(
+            orders[words] for words in (delivery.wait.reply, f"held {delivery.wait.held_by}") if words in orders
+        )
         if delivery.last_hop in last_by_hop:
             numbers.add(last_by_hop[delivery.last_hop])
         yield delivery, replace(history, notes=tuple(history.notes[number] for number in sorted(numbers)))
@@ -169,11 +167,6 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         answer = fault + separator + answer if separator else answer
     elif context.cause:
         answer = context.cause + _describe_refusal(delivery)
-    fates = _describe_fates(history, delivery)
-    if delivery.state is DeliveryState.RELAYED and fates:
-        shown.stage = PARTLY_BOUNCED
-        answer = f"{PARTLY_BOUNCED}; the other recipients were {answer}"
-    answer = "; ".join([answer, *fates])
     if (remark := _find_remark(history, delivery)) not in answer:
         answer += f"; the sink adds: {remark}"
     reason = pb.DeliveryReason(delivery=shown, answer=answer, next=following)
@@ -202,43 +195,15 @@ def _find_remark(history: MessageHistory, delivery: QueuedDelivery) -> str:
     return AttemptLine.read(detail).remark
 
 
-def _describe_fates(history: MessageHistory, delivery: QueuedDelivery) -> list[str]:
-    """Describe the recipients of a delivery that have bounced, and those that got different replies last time."""
-    last_at = next((note.at for note in reversed(history.notes) if note.event in ATTEMPTS), None)
-    fates = []
-    waiting = []
-    for note in history.notes:
-        line = RecipientsLine.read(note.detail)
-        if line is None or line.copy != delivery.copy:
-            continue
-        if note.event in (HistoryEvent.FAILED, HistoryEvent.EXPIRED):
-            fates.append(f"bounced for {line.describe()}")
-        elif note.at == last_at:
-            waiting.append(f"{note.event} for {line.describe()}")
-    if len(fates) > FATES_MAX:
-        fates[FATES_MAX:] = [f"`smtpmesh queue show {delivery.queue_id}` lists further bounces"]
-    if len(waiting) > 1 and not delivery.state.final:  # a single reply is shown as the delivery's last one
-        fates += waiting
-    return fates
-
-
-def explain_early_part(history: MessageHistory, address: str) -> pb.DeliveryReason | None:
-    """Explain a recipient that a hop has accepted before the rest of its delivery. Return None for any other."""
-    wanted = canonical_address(address.strip("<> "))
-    for note in history.notes if wanted else ():
-        if taken := [name for name in note.taken if canonical_address(name) == wanted]:
-            shown = pb.QueuedDelivery(
-                queue_id=history.entry.queue_id,
-                state=DeliveryState.RELAYED.value,
-                sender=history.entry.envelope.sender,
-                recipients=taken,
-                recipient_count=len(taken),
-                last_hop=note.hop,
-                last_reply=note.reply,
-            )
-            answer = f"relayed to {_name_last_hop(note.hop)} at {convert.convert_time(note.at)}: {note.reply}"
-            return pb.DeliveryReason(delivery=shown, answer=answer, next=FINISHED)
-    return None
+def explain_ending(history: MessageHistory, delivery: QueuedDelivery, note: HistoryNote) -> pb.DeliveryReason:
+    """Explain recipients that the line `note` has ended apart from their delivery."""
+    shown = convert.convert_delivery(Claim(history.entry, delivery, 0), None)
+    joiner = "to" if delivery.state is DeliveryState.RELAYED else "at"
+    where = f" {joiner} {_name_last_hop(note.hop)}" if note.hop else ""
+    line = RecipientsLine.read(note.detail)
+    reply = add_reading(delivery.wait.reply, line and line.reading)
+    answer = f"{delivery.state.value}{where} at {convert.convert_time(note.at)}: {reply}"
+    return pb.DeliveryReason(delivery=shown, answer=answer, next=FINISHED)
 
 
 def _name_last_hop(hop_id: str) -> str:
@@ -314,9 +279,7 @@ def _explain(history: MessageHistory, delivery: QueuedDelivery, context: Deliver
         return _explain_expansion(history, delivery, context)
     match delivery.state:
         case DeliveryState.HELD:
-            stop = next((hold.name for hold in delivery.wait.holds if hold.holder is Holder.STOP), "")
-            order = f"sender resume {stop.removeprefix('sender:')}" if stop else f"queue release {delivery.queue_id}"
-            return _Explanation(_explain_hold(history, delivery), f"nothing, until `smtpmesh {order}`")
+            return _Explanation(_explain_hold(history, delivery), f"nothing, until {_name_releases(delivery)}")
         case DeliveryState.DEFERRED:
             return _Explanation(_explain_deferral(delivery), _explain_next(history, delivery, context))
         case DeliveryState.QUEUED:
@@ -353,13 +316,27 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
             return _Explanation(f"{asked}; the message is on disk", "it is loaded when there is room in memory")
 
 
+def _name_releases(delivery: QueuedDelivery) -> str:
+    """Name the commands that end the holds of a delivery."""
+    holds = delivery.wait.holds
+    orders = [f"sender resume {hold.name.removeprefix('sender:')}" for hold in holds if hold.holder is Holder.STOP]
+    if len(orders) < len(holds):
+        orders.append(f"queue release {delivery.queue_id}")
+    return " and ".join(f"`smtpmesh {order}`" for order in orders)
+
+
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
-    """Quote the line of history about a delivery's hold, or list its holds if that line does not tell all."""
-    orders = (note for note in reversed(history.notes) if note.event in ORDERS and not note.cause)
-    note = next((note for note in orders if note.detail), None)
-    if note is None or note.event == HistoryEvent.RELEASED or len(delivery.wait.holds) > 1:
-        return f"it is held: {reword_hold(ALSO.join(map(str, delivery.wait.holds)))}"
-    return f"it is held since {convert.convert_time(note.at)}{separator} {reword_hold(note.detail)}"
+    """Quote the line of history about a delivery's hold, or list its holds if no line is certain to tell all."""
+    wait = delivery.wait
+    orders = [note for note in history.notes if note.event in ORDERS and note.detail and not note.cause]
+    if wait.held_by:
+        orders = [note for note in orders if (note.event, note.detail) == (HistoryEvent.HELD, wait.held_by)]
+    elif wait.holds != (BY_OPERATOR,) and len(history.deliveries) > 1:  # the last line may be about another delivery
+        orders = []
+    if not orders or orders[-1].event == HistoryEvent.RELEASED or len(wait.holds) > 1:
+        words = wait.describe_holds()
+        return f"it is {words}" if wait.held_by and wait.holds[0] == BY_OPERATOR else f"it is held: {words}"
+    return f"it is held since {convert.convert_time(orders[-1].at)}{separator} {reword_hold(orders[-1].detail)}"
 
 
 def _describe_refusal(delivery: QueuedDelivery) -> str:
@@ -426,12 +403,14 @@ def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
     """Say how, where and when a finished delivery ended."""
     if convert.name_departure(delivery):
         return f"it was {delivery.wait.summary}; `smtpmesh find --id {delivery.queue_id}` shows what became of it"
+    if order := next((note for note in history.notes if note.describe_order() == delivery.wait.reply), None):
+        return f"{order.event} at {convert.convert_time(order.at)} {order.detail}"
     note = _find_last_note(history.notes, delivery)
     hop = _name_last_hop(delivery.last_hop)
     where = f" to {hop}" if hop and delivery.state is DeliveryState.RELAYED else ""
     when = _describe_end_time(history, delivery)
     last_reply = delivery.wait.describe() or "no reply"
-    if note is not None and note.reply:  # the history may say what the reply is about
+    if note is not None and note.reply and note.reply in last_reply:  # the history may say what the reply is about
         last_reply, reading = split_reading(last_reply)
         last_reply = add_reading(last_reply, reading or split_reading(note.detail)[1])
     return f"{delivery.state.value}{where}{when}: {last_reply}"

@@ -1,12 +1,16 @@
 """Reads from a message's history why a delivery that has ended was late. This module does no I/O."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from datetime import datetime
 
+from router.value import replace
 from router.waiting import describe_failure, names_host
 from smtp_edge.admin.wording import THEN
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
+from smtp_edge.core.queue.fates import list_divided_attempts
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
+    RecipientsLine,
 )
 from smtp_edge.core.queue.query import COPIES_MAX
 
@@ -22,7 +26,7 @@ def explain_lateness(delivery: QueuedDelivery, notes: Sequence[HistoryNote], del
     """
     if deliveries_count > COPIES_MAX:
         return ""
-    causes = _list_causes(_cut_at_end(delivery, notes))
+    causes = _list_causes(_keep_own_replies(delivery, _cut_at_end(delivery, notes), list_divided_attempts(notes)))
     if deliveries_count > 1:
         causes = [cause for cause in causes if names_host(cause, delivery.last_hop)]
     return THEN.join(causes[-CAUSES_MAX:])
@@ -33,6 +37,22 @@ def _cut_at_end(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Seque
     ending = delivery.last_hop, delivery.wait.reply
     ends = [number for number, note in enumerate(notes) if (note.hop, note.reply) == ending]
     return notes[: ends[-1]] if ends else notes
+
+
+def _keep_own_replies(
+    delivery: QueuedDelivery, notes: Sequence[HistoryNote], divided: Mapping[tuple[datetime, str], list[RecipientsLine]]
+) -> list[HistoryNote]:
+    """Give each attempt with several replies the one that all of a delivery's recipients got, or leave it out."""
+    addresses = {recipient.address for recipient in delivery.recipients}
+    kept = []
+    for note in notes:
+        lines = divided.get((note.at, note.hop)) if note.event == HistoryEvent.ATTEMPT else None
+        if lines is None:
+            kept.append(note)
+        else:
+            own = (line.reply for line in lines if addresses.issubset(line.addresses))
+            kept += [replace(note, reply=reply) for reply in own if reply != delivery.wait.reply]
+    return kept
 
 
 def _list_causes(notes: Sequence[HistoryNote]) -> list[str]:

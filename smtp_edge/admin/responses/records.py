@@ -5,7 +5,7 @@ functions tell them apart with the help of the message's history. They do no I/O
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue import history_lines
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
+from smtp_edge.core.queue.fates import Fate, list_divided_attempts, list_fates
 from smtp_edge.core.queue.history_lines import (
     AdoptionLine,
     HistoryEvent,
@@ -27,7 +28,7 @@ from smtp_edge.core.queue.history_lines import (
     strip_credit,
 )
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_late_outcomes
-from smtp_edge.core.queue.query import COPIES_MAX, Condition, Searchable, Status, matches_recipient
+from smtp_edge.core.queue.query import COPIES_MAX, Status
 from smtp_edge.core.queue.queue_ids import read_time
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
@@ -37,8 +38,10 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 UNNAMED = "and others"
 """Ends the recipients of an outcome if the history does not name all of them, as in earlier releases."""
+DIFFERENT_REPLIES = "the recipients got different replies"
 EVENTS_MAX = 500
 """The most events of one record. Of a longer history the middle is left out."""
+_ENDED_BY_ORDER = {HistoryEvent.REMOVED: Status.REMOVED, HistoryEvent.BOUNCED: Status.BOUNCED}
 _PEER = f"{HopKind.PEER.value}:"
 
 
@@ -111,16 +114,11 @@ def convert_mail(
     )
 
 
-def find_members(mail: FoundMail, named: Condition) -> list[QueuedDelivery]:
+def find_members(mail: FoundMail, named: Container[str]) -> list[QueuedDelivery]:
     """Return the deliveries to the `named` recipients if a message has more than `COPIES_MAX`, and otherwise none."""
-    if not named or len(mail.deliveries) <= COPIES_MAX:
+    if len(mail.deliveries) <= COPIES_MAX:
         return []
-    sources = mail.facts.original.trace_back() if mail.facts.original else {}
-
-    def is_named(address: str) -> bool:
-        return matches_recipient(named, [address, *sources.get(address, ())])
-
-    return [delivery for delivery in mail.deliveries if any(is_named(item.address) for item in delivery.recipients)]
+    return [delivery for delivery in mail.deliveries if any(item.address in named for item in delivery.recipients)]
 
 
 def _keep_history_of(members: Sequence[QueuedDelivery], mail: FoundMail) -> FoundMail:
@@ -147,30 +145,20 @@ def _keep_history_of(members: Sequence[QueuedDelivery], mail: FoundMail) -> Foun
     )
 
 
-def narrow_recipients(
-    record: pb.MailRecord, facts: Searchable, wanted: Condition, named: Condition, count_max: int
-) -> None:
-    """Remove the outcomes that concern no `wanted` recipient, and shorten all lists of recipients to `count_max`.
+def narrow_recipients(record: pb.MailRecord, named: Container[str], count_max: int, *, only_named: bool) -> None:
+    """Put the `named` recipients first in all lists of a record, and shorten the lists to `count_max`.
 
-    An empty condition wants all. The recipients that are `named` come first in each list. A recipient also meets a
-    condition by the address that the client gave for it.
+    With `only_named`, the outcomes of other recipients are removed.
     """
-    sources = facts.original.trace_back() if facts.original else {}
-
-    def meets(condition: Condition, address: str) -> bool:
-        return matches_recipient(condition, [address, *sources.get(address, ())])
-
-    def is_wanted(outcome: pb.MailOutcome) -> bool:
-        return any(address == UNNAMED or meets(wanted, address) for address in outcome.recipients)
-
-    if wanted:
-        kept = [outcome for outcome in record.outcomes if is_wanted(outcome)]
-        del record.outcomes[:]
-        record.outcomes.extend(kept)
     for outcome in record.outcomes:
         outcome.recipient_count = len(outcome.recipients)
+        outcome.named_count = sum(address in named for address in outcome.recipients)
+    if only_named:
+        kept = [outcome for outcome in record.outcomes if outcome.named_count or UNNAMED in outcome.recipients]
+        del record.outcomes[:]
+        record.outcomes.extend(kept)
     for recipients in (record.recipients, *(outcome.recipients for outcome in record.outcomes)):
-        recipients[:] = sorted(recipients, key=lambda address: not meets(named, address))[:count_max]
+        recipients[:] = sorted(recipients, key=lambda address: address not in named)[:count_max]
 
 
 class _Outcomes:
@@ -186,7 +174,7 @@ class _Outcomes:
         find_cause: Callable[[QueuedDelivery], str],
     ) -> None:
         self._find_cause = find_cause
-        self._deliveries = members or mail.deliveries
+        self._fates = list_fates(replace(mail.history, deliveries=tuple(members or mail.deliveries)))
         self._mail = mail
         self._outages = outages
         self._node_name = node_name
@@ -199,68 +187,45 @@ class _Outcomes:
             if note.event in (HistoryEvent.RELAYED, HistoryEvent.TAKEN)
         }
         self._events = {note.event for note in mail.notes}
-        self._taken = {address for note in mail.notes for address in note.taken}
-        """The recipients that the history names as accepted before the rest of their delivery."""
-        self._bounced: set[str] = set()
-        """The recipients whose bounces the history names."""
-        self._has_unnamed_bounces = False
+        self._owners = {id(note): owner for note, owner in self._history}
+        self._orders = {note.describe_order(): note.event for note in mail.notes if note.event in _ENDED_BY_ORDER}
 
     def __iter__(self) -> Iterator[pb.MailOutcome]:
-        """Yield the outcomes. The bounces come first, because the other outcomes leave out their recipients."""
-        yield from self._list_bounces()
-        yield from self._list_deliveries()
-        yield from self._list_earlier_handovers()
+        """Yield the outcomes: the single bounces, the deliveries, and the recipients that were accepted apart."""
+        apart = [(fate, fate.ending) for fate in self._fates if fate.ending is not None]
+        yield from (self._convert_apart(fate, note) for fate, note in apart if note.event != HistoryEvent.TAKEN)
+        yield from (self._convert_delivery(fate.delivery) for fate in self._fates if fate.ending is None)
+        yield from (self._convert_apart(fate, note) for fate, note in apart if note.event == HistoryEvent.TAKEN)
         yield from self._list_unnamed_handover()
 
-    def _list_bounces(self) -> Iterator[pb.MailOutcome]:
-        """Yield an outcome for each reply with which only some recipients of a delivery have bounced."""
-        groups: dict[tuple[str, str, str], list[str]] = {}
-        for note, owner in self._history:
-            if note.event == HistoryEvent.FAILED and (line := RecipientsLine.read(note.detail)):
-                addresses = list(line.addresses)
-                self._bounced.update(addresses)
-                if line.unnamed_count:
-                    self._has_unnamed_bounces = True
-                    addresses.append(UNNAMED)
-                groups.setdefault((note.hop, line.reply, owner), []).extend(addresses)
-        for (hop, reply, owner), addresses in groups.items():
-            yield self._build(Status.BOUNCED, addresses, hop, reply, owner)
+    def _convert_apart(self, fate: Fate, note: HistoryNote) -> pb.MailOutcome:
+        """Convert recipients that a line of history has ended apart from their delivery."""
+        delivery = fate.delivery
+        addresses = [recipient.address for recipient in delivery.recipients] + [UNNAMED] * fate.has_unnamed
+        status = _classify_handover(note.hop) if delivery.state is DeliveryState.RELAYED else Status.BOUNCED
+        outcome = self._build(status, addresses, note.hop, delivery.wait.reply, self._owners[id(note)])
+        outcome.state = delivery.state
+        return outcome
 
-    def _list_deliveries(self) -> Iterator[pb.MailOutcome]:
-        """Yield the outcome of each delivery that has recipients who have not bounced separately."""
-        for delivery in self._deliveries:
-            addresses = [
-                recipient.address for recipient in delivery.recipients if recipient.address not in self._bounced
-            ]
-            if delivery.state is DeliveryState.EXPIRED:  # it keeps those whom its last attempt has delivered
-                addresses = [address for address in addresses if address not in self._taken]
-            if not addresses:
-                continue
-            hop = "" if name_departure(delivery) else delivery.last_hop  # the last attempt did not move the message
-            status = _classify_delivery(delivery, self._events)
-            reply = delivery.wait.summary
-            owner = self._node_name
-            if delivery.state is DeliveryState.RELAYED:
-                owner = self._last_owners.get((hop, reply), owner)
-            outcome = self._build(status, addresses, hop, reply, owner)
-            outcome.state = delivery.state
-            outcome.cause = self._describe_cause(delivery)
-            outcome.next_attempt_at = convert_time(delivery.next_attempt_at) if status is Status.WAITING else ""
-            yield outcome
+    def _convert_delivery(self, delivery: QueuedDelivery) -> pb.MailOutcome:
+        addresses = [recipient.address for recipient in delivery.recipients]
+        reply = delivery.wait.describe_holds() or delivery.wait.summary
+        order = self._orders.get(reply) if delivery.state is DeliveryState.FAILED else None
+        status = _ENDED_BY_ORDER[order] if order else _classify_delivery(delivery, self._events)
+        hop = "" if order or name_departure(delivery) else delivery.last_hop  # no attempt has ended the delivery
+        owner = self._node_name
+        if delivery.state is DeliveryState.RELAYED:
+            owner = self._last_owners.get((hop, reply), owner)
+        outcome = self._build(status, addresses, hop, reply, owner)
+        outcome.state = delivery.state
+        outcome.cause = self._describe_cause(delivery)
+        outcome.next_attempt_at = convert_time(delivery.next_attempt_at) if status is Status.WAITING else ""
+        return outcome
 
     def _describe_cause(self, delivery: QueuedDelivery) -> str:
         if delivery.state.final:
             return explain_lateness(delivery, self._mail.notes, len(self._mail.deliveries))
         return self._find_cause(delivery)
-
-    def _list_earlier_handovers(self) -> Iterator[pb.MailOutcome]:
-        """Yield an outcome for each reply with which a hop took some recipients of a delivery and left others."""
-        groups: dict[tuple[str, str, str], list[str]] = {}
-        for note, owner in self._history:
-            if addresses := note.taken:
-                groups.setdefault((note.hop, note.reply, owner), []).extend(addresses)
-        for (hop, reply, owner), addresses in groups.items():
-            yield self._build(_classify_handover(hop), addresses, hop, reply, owner)
 
     def _list_unnamed_handover(self) -> Iterator[pb.MailOutcome]:
         """Yield an outcome for the recipients that a hop took under an earlier release, which did not name them.
@@ -268,12 +233,12 @@ class _Outcomes:
         It has a hop or a reply only if all attempts that may have taken them agree on it.
         """
         mail = self._mail
-        known = self._bounced | self._taken
+        known = {recipient.address for fate in self._fates for recipient in fate.delivery.recipients}
         known.update(recipient.address for delivery in mail.deliveries for recipient in delivery.recipients)
         earlier = [recipient.address for recipient in mail.entry.envelope.recipients if recipient.address not in known]
         if not earlier or HistoryEvent.RELAYED not in self._events:
             return
-        addresses = [UNNAMED] if self._has_unnamed_bounces else earlier  # some of `earlier` may have bounced
+        addresses = [UNNAMED] if any(fate.has_unnamed for fate in self._fates) else earlier  # some may have bounced
         attempts = list(self._list_unexplained_attempts())
         hops = {note.hop for note, _ in attempts}
         status = Status.PASSED if Status.PASSED in map(_classify_handover, hops) else Status.DELIVERED
@@ -379,7 +344,12 @@ def _classify_handover(hop: str) -> Status:
 def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> list[pb.MailEvent]:
     """Return the arrival and the history of a message. What happened before a takeover bears the former node's name."""
     entry = mail.entry
-    notes = tuple(_reword(note) for note in mail.notes if note.event != HistoryEvent.TAKEN)  # outcomes show these
+    with_lines = list_divided_attempts(mail.notes)
+    notes = tuple(
+        _reword(note, with_lines.keys())
+        for note in mail.notes
+        if note.event != HistoryEvent.TAKEN  # outcomes show these
+    )
     arrived_at = read_time(mail.queue_id) or entry.received_at
     if entry.trace:
         arrival = _Shown(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
@@ -409,9 +379,14 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
     return events
 
 
-def _reword(note: HistoryNote) -> _Shown:
-    """Replace the queue's own terms in a line of the history, whose stored form other code and releases read."""
-    shown = _Shown(note.at, note.event, note.hop, note.reply, note.detail)
+def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]]) -> _Shown:
+    """Replace the queue's own terms in a line of the history, whose stored form other code and releases read.
+
+    The attempts in `divided` have got several replies, which the lines after them give with their recipients.
+    """
+    shown = _Shown(note.at, note.event, note.hop, note.reply, reword_hold(note.detail))
+    if note.event == HistoryEvent.ATTEMPT and (note.at, note.hop) in divided:
+        return shown._replace(reply="", detail=DIFFERENT_REPLIES)
     if note.event == HistoryEvent.RELAYED:
         return shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
     if line := RecipientsLine.read(note.detail):

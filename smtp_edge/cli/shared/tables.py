@@ -42,8 +42,7 @@ def table(
             lines.append(_fill(start, last, " " * len(start)))
         else:
             lines += [start.rstrip(), _fill(BELOW, last, BELOW)]
-        if remark:
-            lines.append(_fill(BELOW, printable(remark), BELOW))
+        lines += [_fill(BELOW, printable(line), BELOW) for line in remark.split("\n") if line]
     return "\n".join(lines)
 
 

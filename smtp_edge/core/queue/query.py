@@ -232,14 +232,21 @@ def split_words(line: str) -> list[str]:
     return [line] if _NAMED_ADDRESS.search(line) or _QUEUED_AS.search(line) else line.split()
 
 
-def build_word_condition(word: str) -> Condition:
-    """Build the condition for a word that the operator has typed without saying which field it belongs to."""
+def split_prefix(word: str) -> tuple[Field | None, str]:
+    """Return the field that a word such as `from:ann` names, or None, and the text to search for."""
     prefix, _, rest = word.partition(":")
     if prefix.lower() in _PREFIXES and rest.strip():
-        return build_condition(Field(_PREFIXES[prefix.lower()]), [rest])
+        return Field(_PREFIXES[prefix.lower()]), rest
     if queued := _QUEUED_AS.search(word):
         word = queued[1]
-    word = word.strip().rstrip(",;") or word
+    return None, word.strip().rstrip(",;") or word
+
+
+def build_word_condition(word: str) -> Condition:
+    """Build the condition for a word that the operator has typed without saying which field it belongs to."""
+    named, word = split_prefix(word)
+    if named is not None:
+        return build_condition(named, [word])
     fields = [Field.SENDER, Field.RECIPIENT, Field.MESSAGE_ID, Field.SUBJECT, Field.CLIENT]
     if _QUEUE_ID.fullmatch(word):
         fields.append(Field.QUEUE_ID)

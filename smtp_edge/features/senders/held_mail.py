@@ -19,8 +19,7 @@ from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.features.senders.removals import Removals, find_name
 from smtp_edge.features.senders.stops import Stops
 
-WAITING = Selection(states=(DeliveryState.QUEUED, DeliveryState.DEFERRED, DeliveryState.CLAIMED))
-UNFINISHED = Selection(states=(*WAITING.states, DeliveryState.HELD))
+UNFINISHED = Selection(states=tuple(state for state in DeliveryState if not state.final))
 
 
 @dataclass(slots=True)
@@ -30,7 +29,7 @@ class MailCounts:
     stopped: Counter[str] = field(default_factory=Counter)
     above_limit: Counter[str] = field(default_factory=Counter)
     waiting: int = 0
-    """The deliveries of one sender that are not held, if they were asked for."""
+    """The deliveries of one sender that no stop holds, if they were asked for."""
     freed: int = 0
     """The deliveries that would leave if some stops ended, if they were asked for."""
 
@@ -70,11 +69,12 @@ class HeldMail:
         return counts
 
     async def _count_waiting(self, name: str) -> int:
-        """Count the deliveries of a sender that are not held. This reads the whole queue."""
+        """Count the deliveries of a sender that no stop holds yet. This reads the whole queue."""
         names = SenderNames([name])
         count = 0
-        async for page in self._read(WAITING):
-            count += sum(1 for claim in page if find_name(names, claim.entry))
+        async for page in self._read(UNFINISHED):
+            own = (claim.delivery.wait for claim in page if find_name(names, claim.entry))
+            count += sum(all(hold.holder is not Holder.STOP for hold in wait.holds) for wait in own)
         return count
 
     async def _count_freed(self, ending: Sequence[Hold], remaining: SenderNames) -> int:

@@ -37,12 +37,26 @@ VIEWS: dict[str, tuple[str, str, Json]] = {
 }
 """The text, the view and the query of the link that belongs to a cause."""
 COMMAND_IN_BRACKETS = re.compile(r" \(`smtpmesh [^()]*\)")
+COMMANDS = {
+    r"run `smtpmesh queue release [^`]*`": "release it",
+    r"`smtpmesh queue release [^`]*`": "it is released",
+    r"`smtpmesh sender resume ([^`]*)`": r"\1 is resumed",
+    r"see `smtpmesh health`": "see the Overview",
+    r" \(`smtpmesh host undrain`\)": "",
+}
+"""The commands in the explanations of `why` for which the console has a button or a view, and what it says instead."""
 LINK = re.compile(r"\[([^]]*)\]\([^)]*\)")
 
 
 def word_reason(finding: Finding) -> str:
     """Return the text of a finding, without a command in brackets if a link takes its place."""
     return COMMAND_IN_BRACKETS.sub("", finding.text) if finding.cause in VIEWS else finding.text
+
+
+def reword_commands(text: str) -> str:
+    for command, words in COMMANDS.items():
+        text = re.sub(command, words, text)
+    return text
 
 
 def list_links(finding: Finding) -> Iterator[Json]:

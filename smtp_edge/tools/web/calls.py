@@ -58,6 +58,7 @@ CALLS = {
     "StopSender": ListedCall(Reach.ANY_NODE, TIMEOUT_S),
     "ResumeSender": ListedCall(Reach.ANY_NODE, TIMEOUT_S),
     "ReleaseSenderMail": ListedCall(Reach.ALL_NODES, TIMEOUT_S),
+    "RemoveSenderMail": ListedCall(Reach.ALL_NODES, TIMEOUT_S),
     "Suppress": ListedCall(Reach.ANY_NODE),
     "Unsuppress": ListedCall(Reach.ANY_NODE),
 }

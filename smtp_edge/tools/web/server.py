@@ -77,6 +77,7 @@ class CountBody(msgspec.Struct, forbid_unknown_fields=True):
     filter: dict[str, str]
     picked: dict[str, list[str]] | None = None
     all: bool = False
+    recipients: list[str] = []
 
 
 class StopBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -136,7 +137,9 @@ def build_application(live: LivePage, gate: Gate, further: Mapping[str, Handler]
     async def take_count(request: web.Request) -> web.Response:
         body = await _read(request, CountBody)
         user = VISITOR.get().name
-        return await _answer(queue_orders.count(body.action, body.filter, body.picked, user, all_=body.all))
+        return await _answer(
+            queue_orders.count(body.action, body.filter, body.picked, user, all_=body.all, recipients=body.recipients)
+        )
 
     async def take_act(request: web.Request) -> web.Response:
         body = await _read(request, ActBody)

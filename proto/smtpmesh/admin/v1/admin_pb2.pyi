@@ -2150,6 +2150,7 @@ class QueuedDelivery(_message.Message):
     ABOUT_FIELD_NUMBER: _builtins.int
     BLOCKED_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    OWN_REPLIES_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     copy: _builtins.int
     class_id: _builtins.str
@@ -2185,6 +2186,12 @@ class QueuedDelivery(_message.Message):
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def trace(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def own_replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnReply]:
+        """If the selected recipients have got different replies, these are all of them. `last_reply`, `reason`, `about` and
+        `cause` above are then those of the first recipient.
+        """
+
     def __init__(
         self,
         *,
@@ -2210,14 +2217,52 @@ class QueuedDelivery(_message.Message):
         about: _builtins.str = ...,
         blocked: _builtins.bool = ...,
         cause: _builtins.str = ...,
+        own_replies: _abc.Iterable[Global___OwnReply] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace", "unselected_count", b"unselected_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "own_replies", b"own_replies", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace", "unselected_count", b"unselected_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueuedDelivery: _TypeAlias = QueuedDelivery  # noqa: Y015
+
+@_typing.final
+class OwnReply(_message.Message):
+    """Some recipients of a waiting delivery who have got the same last reply. The fields are as in QueuedDelivery."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RECIPIENTS_FIELD_NUMBER: _builtins.int
+    RECIPIENT_COUNT_FIELD_NUMBER: _builtins.int
+    LAST_REPLY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ABOUT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    recipient_count: _builtins.int
+    last_reply: _builtins.str
+    reason: _builtins.str
+    about: _builtins.str
+    cause: _builtins.str
+    @_builtins.property
+    def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        recipients: _abc.Iterable[_builtins.str] | None = ...,
+        recipient_count: _builtins.int = ...,
+        last_reply: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        about: _builtins.str = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "cause", b"cause", "last_reply", b"last_reply", "reason", b"reason", "recipient_count", b"recipient_count", "recipients", b"recipients"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnReply: _TypeAlias = OwnReply  # noqa: Y015
 
 @_typing.final
 class DamagedDelivery(_message.Message):
@@ -3251,6 +3296,7 @@ class MailOutcome(_message.Message):
     MAY_BE_LOST_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     RECIPIENT_COUNT_FIELD_NUMBER: _builtins.int
+    NAMED_COUNT_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """waiting, held, delivered, complained, bounced, bounced-later, removed, refused,"""
     next_hop: _builtins.str
@@ -3276,6 +3322,8 @@ class MailOutcome(_message.Message):
     """why the mail waits or was late, as in QueuedDelivery"""
     recipient_count: _builtins.int
     """also of those that `recipients_max` leaves out"""
+    named_count: _builtins.int
+    """so many of the recipients are named by the search; they come first"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """passed (to another node), expanded (by a list or an alias)"""
@@ -3297,10 +3345,11 @@ class MailOutcome(_message.Message):
         may_be_lost: _builtins.bool = ...,
         cause: _builtins.str = ...,
         recipient_count: _builtins.int = ...,
+        named_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipient_count", b"recipient_count", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "named_count", b"named_count", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipient_count", b"recipient_count", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4182,9 +4231,12 @@ class Delivered(_message.Message):
     PROVIDER_FIELD_NUMBER: _builtins.int
     RECIPIENTS_FIELD_NUMBER: _builtins.int
     DELAY_COUNTS_FIELD_NUMBER: _builtins.int
+    IS_ESTIMATE_FIELD_NUMBER: _builtins.int
     provider: _builtins.str
     """as in a report"""
     recipients: _builtins.int
+    is_estimate: _builtins.bool
+    """a node cannot tell of some mail on which side of the period's start or end it was delivered"""
     @_builtins.property
     def delay_counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """as in a report"""
@@ -4195,10 +4247,11 @@ class Delivered(_message.Message):
         provider: _builtins.str = ...,
         recipients: _builtins.int = ...,
         delay_counts: _abc.Iterable[_builtins.int] | None = ...,
+        is_estimate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_counts", b"delay_counts", "provider", b"provider", "recipients", b"recipients"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_counts", b"delay_counts", "is_estimate", b"is_estimate", "provider", b"provider", "recipients", b"recipients"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -70,7 +70,11 @@ def encode_wait(wait: Wait) -> WaitColumns:
     """Encode the record of a delivery that has not ended."""
     text = clean_text(write_text(wait))
     note = wait.refusal and replace(wait.refusal, reply=_clean(wait.refusal.reply))
-    rest = msgspec.to_builtins(replace(wait, reason=WaitReason.NONE, reply=_clean(wait.reply), holds=(), refusal=note))
+    own_replies = tuple(replace(own, reply=_clean(own.reply)) for own in wait.own_replies)
+    stored = replace(
+        wait, reply=_clean(wait.reply), refusal=note, own_replies=own_replies, held_by=_clean(wait.held_by)
+    )
+    rest = msgspec.to_builtins(replace(stored, reason=WaitReason.NONE, holds=()))
     fields = {name: value for name, value in rest.items() if value != _DEFAULTS[name]}
     holds = [(hold.holder, hold.name, _clean(hold.words)) for hold in wait.holds]
     return (

@@ -64,7 +64,7 @@ customElements.define("bar-chart", class extends HTMLElement {
       for (const shade of this.#plot.shades) drawShade(chart, shade, colour(shade.colour));
     };
     const chart = new uPlot({
-      ...size, padding: [10, 14, 0, 0],
+      ...size, padding: [10, 24, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false }, drag: NO_DRAG, sync: { key: "charts" } },
       scales: {

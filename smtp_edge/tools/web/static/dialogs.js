@@ -21,13 +21,15 @@ const SENDER_EFFECTS = {
   resume: "The stop ends, so mail that arrives before you confirm is released too.",
 };
 
+const REMOVAL_EFFECT = `${QUEUE_ACTIONS.remove.effect} Mail that a stop or a limit holds before you confirm is included.`;
+
 const FORECAST_TONES = { critical: "bad", unknown: "info", note: "good" };
 
 const deliveries = value => count(value, "delivery", "deliveries");
 
 /**
  * Change queued mail. `selection` has a `filter`, and may have the `picked` deliveries by node name.
- * An empty filter selects nothing, unless `all` is set.
+ * An empty filter selects nothing, unless `all` is set. With `recipients`, no others are changed.
  */
 export function changeQueue(action, selection, onDone = () => {}) {
   const { effect, danger } = QUEUE_ACTIONS[action];
@@ -36,12 +38,13 @@ export function changeQueue(action, selection, onDone = () => {}) {
     const plan = await post("count", { action, ...selection });
     const missing = showMissing("Mail on these nodes is not counted, and will not be changed.", plan.missing);
     if (!plan.total) return { question: `There is nothing to ${action}`, content: [showNotes(plan), missing] };
+    const whose = plan.recipients > plan.total && count(plan.recipients, "recipient");
     return {
-      question: `${verb} ${deliveries(plan.total)}?`,
+      question: `${verb} ${deliveries(plan.total)}${whose ? ` to ${whose}` : ""}?`,
       content: [h("p", describeScope(selection), " ", effect), showRecipients(plan), showCounts(plan),
         plan.still_held > 0 && h("p", h("b", `${plan.summary}.`)), showNotes(plan), missing,
         h("p.dim", "Mail that arrives after this count is not affected.")],
-      verb: `${verb} ${number(plan.total)}`,
+      verb: whose ? `${verb} for ${whose}` : `${verb} ${number(plan.total)}`,
       danger,
       asksReason: true,
       async act(reason) {
@@ -71,6 +74,37 @@ export function changeSender(order, name) {
       async act(reason) {
         const change = await post("stop", { order, name, reason });
         return { question: prose(change.heading), content: showNotes(change) };
+      },
+    };
+  });
+}
+
+/** Delete the mail that a stop or a limit holds under a name. Absent nodes learn of it, and keep theirs held. */
+export function removeSenderMail(name) {
+  const order = async fields => {
+    const { answers, missing } = await call("RemoveSenderMail", { name, cluster: true, ...fields });
+    const nodes = Object.entries(answers).map(([node, answer]) => ({ name: node, count: answer.deliveries }));
+    const sum = key => Object.values(answers).reduce((total, answer) => total + answer[key], 0);
+    const isShared = Object.values(answers).some(answer => answer.passed_on);
+    const fate = isShared ? "stays held, also after a resume, until you remove it again" : "is not removed";
+    const content = [
+      showCounts({ nodes: nodes.filter(node => node.count) }),
+      sum("still_held") > 0 && h("p", `Not removed, because of another hold: ${deliveries(sum("still_held"))}.`),
+      showMissing(`Mail on these nodes is not counted. It ${fate}.`, missing),
+    ];
+    return { total: deliveries(sum("deliveries")), content };
+  };
+  ask("Counting …", async () => {
+    const plan = await order({ dry_run: true });
+    return {
+      question: `Remove the held mail of ${name}?`,
+      content: [h("p", h("b", `That is ${plan.total} now, with all recipients. `), REMOVAL_EFFECT), plan.content],
+      verb: "Remove mail",
+      danger: true,
+      asksReason: true,
+      async act(reason) {
+        const change = await order({ reason });
+        return { question: `${change.total} removed`, content: change.content };
       },
     };
   });
@@ -167,7 +201,7 @@ function showStep({ question, content, verb, danger, asksReason, isWaiting }, on
   document.getElementById("close").focus(); // a second Enter must not confirm what nobody has read
 }
 
-function describeScope({ filter, picked }) {
+function describeScope({ filter, picked, recipients }) {
   const words = {
     id: "of the message", from: "from", to: "to", login: "of the login", client: "of the client", state: "in the state",
     hold: "with the hold", node: "on", class: "of the route",
@@ -175,7 +209,7 @@ function describeScope({ filter, picked }) {
   const conditions = Object.entries(filter).map(
     ([name, value]) => (name === "older" ? `older than ${duration(value)}` : `${words[name]} ${value}`));
   const scope = picked ? "The mail that you selected" : `All queued mail ${conditions.join(", ")}`;
-  return h("b", `${scope.trim()}.`);
+  return h("b", `${scope.trim()}${recipients?.length ? ", only for the recipients below" : ""}.`);
 }
 
 function showRecipients({ examples, recipients }) {

@@ -41,7 +41,7 @@ function showContent(relays, graph, memory) {
     if (event.key === "Escape") clearSelection(memory);
   };
   return h("div.routing", { onkeydown },
-    showDetours(graph.detours),
+    showDetours(graph),
     h("div.graph", { class: [isDense && "dense", links.some(link => link.to_relay) && "meshed"].filter(Boolean).join(" ") },
       h("graph-wires", { "aria-hidden": "true", plot: listWires(links, selected, memory) }),
       h("div.members",
@@ -79,9 +79,10 @@ function listWires(links, selected, memory) {
   }));
 }
 
-function showDetours(detours) {
+function showDetours({ detours, failover }) {
   const lines = detours.map(({ node, through, why }) =>
     h("p", { key: node }, h("b", node), " sends mail through ", h("b", names(through)), `, because ${why}.`));
+  if (failover) lines.unshift(h("p", { key: "" }, `${failover}.`));
   const folded = lines.splice(DETOURS_MAX);
   return lines.length > 0 &&
     h("div.detours", lines, folded.length > 0 && h("details", h("summary", `${folded.length} more`), folded));

@@ -6,6 +6,7 @@
 //   load(query)            optional: fetches `data`, whose `missing` lists the nodes that did not answer,
 //                          and whose `gaps` lists the history that is lost
 //   refreshSeconds(query)  optional: how often `load` is repeated; 0 means never
+//   watch(context)         optional: returns a text from `cluster`; when that changes, `load` is repeated
 //   pageKey                optional: the parameter of the query that only turns the page
 // `cluster` is the latest state that the server has sent. `memory` is the view's own, until the address changes
 // in more than its page.
@@ -13,7 +14,7 @@
 import { SILENT, address, go } from "./api.js";
 import { h, render } from "./dom.js";
 import { LEVEL_TONES, listProblems, showFindings, showWorst } from "./findings.js";
-import { number, time } from "./format.js";
+import { names, number, time } from "./format.js";
 import { loadSandbox } from "./sandbox.js";
 import * as charts from "./views/charts.js";
 import * as day from "./views/day.js";
@@ -124,8 +125,11 @@ function showView() {
 function showMissing(missing) {
   const reasons = new Map(missing.map(node => [node.name, node.reason]));
   if (!reasons.size) return null;
-  return notice("warn", h("b", "This view is incomplete."),
-    [...reasons].map(([name, reason]) => h("div", { key: name }, h("b", name || "A node"), ` is missing: ${reason}`)));
+  const byReason = Map.groupBy(reasons.keys(), name => reasons.get(name));
+  const isShown = reason => visit.view === overview && cluster?.findings.some(it => it.reason.includes(reason));
+  return notice("warn", h("b", "This view is incomplete."), [...byReason].map(([reason, nodes]) =>
+    h("div", { key: reason }, h("b", names(nodes) || "A node"), nodes.length > 1 ? " are missing" : " is missing",
+      isShown(reason) ? "." : [": ", prose(reason)])));
 }
 
 function showGaps(gaps) {
@@ -179,12 +183,26 @@ function focusSearch(event) {
 function takeState(event) {
   const state = JSON.parse(event.data);
   const missingBefore = cluster?.missing.length;
+  const watchedBefore = readWatched();
   if (state.relays) cluster = state;
+  if (watchedBefore && watchedBefore !== readWatched()) loadIfVisible();
   if (cluster?.missing.length < missingBefore) loadIfVisible(); // the view's data still lacks a node that is back
   if (state.is_sandbox) loadSandbox().then(draw);
   trouble = state.error;
   clearTimeout(silence);
   silence = setTimeout(noteSilence, 1000 * SILENCE_SECONDS);
+  draw();
+}
+
+const readWatched = () => cluster && visit.view.watch?.({ ...visit, cluster });
+
+/** Take all data off the page if the server no longer admits this user. */
+async function checkLogin() {
+  const response = await fetch("icon.svg", { cache: "no-store" }).catch(() => null);
+  if (![401, 403].includes(response?.status)) return;
+  cluster = null;
+  visit.data = undefined;
+  endPause();
   draw();
 }
 
@@ -199,6 +217,7 @@ function listen() {
   events.onmessage = takeState;
   events.onerror = () => {
     noteSilence();
+    checkLogin();
     if (events.readyState === EventSource.CLOSED) setTimeout(listen, 1000 * RECONNECT_SECONDS);
   };
 }

@@ -15,6 +15,8 @@ const TONES = {
   info: ["held", "due", "waiting", "being sent", "accepted", "received", "passed", "draining", "standby"],
 };
 
+const TIMESTAMP = /\b\d{4}-\d\d-\d\dT[\d:.]+(Z|\+00:00)/g;
+
 export const toneOf = state => Object.keys(TONES).find(tone => TONES[tone].includes(state)) ?? "dim";
 
 export const badge = (text, tone = toneOf(text)) => h("span.badge", { class: tone }, text);
@@ -47,9 +49,11 @@ export const moment = at => h("time", { title: toDate(at).toString() }, time(at)
 
 export const notice = (tone, ...content) => h("div.notice", { class: tone }, content);
 
-/** Show a text of the command line, in which commands and keys stand between backticks. */
+/** Show a text of the command line, in which commands and keys stand between backticks, and times are in UTC. */
 export const prose = text =>
-  text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? h("code", part) : part));
+  text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? h("code", part) : part.replace(TIMESTAMP, showTime)));
+
+const showTime = stamp => (Number.isNaN(Date.parse(stamp)) ? stamp : time(stamp));
 
 /**
  * Show a recipient as a link to its message, with the sender below. The sender "-" means refused before MAIL.

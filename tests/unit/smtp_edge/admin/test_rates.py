@@ -20,3 +20,11 @@ def test_a_relay_that_started_again_counts_from_nothing() -> None:
     rates.record(0.0, {"mx1": {KEY: 500}})
     rates.record(2.0, {"mx1": {KEY: 10}})
     assert rates.read() == {KEY: 5.0}
+
+
+def test_a_node_that_returns_does_not_change_the_rates_of_the_others():
+    other = KEY._replace(relay="mx2")
+    rates = Rates()
+    for at in range(0, 64, 2):
+        rates.record(at, {"mx1": {KEY: 5 * at}} | ({} if 0 < at < 60 else {"mx2": {other: 3 * at}}))
+    assert rates.read() == {KEY: 5.0, other: 3.0}

@@ -8,12 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from router.settings import RouterSettings
-from smtp_edge.admin.responses.explain_delivery import DeliveryContext, explain_delivery
 from smtp_edge.config.sections.replies import ReplySettings
-from smtp_edge.core.queue.entry import MessageHistory
 from smtp_edge.simulation import HostReply, Mesh, read_mesh
 from smtp_edge.testing.faults import Stage
-from smtpmesh.admin.v1 import admin_pb2 as pb
 
 pytestmark = pytest.mark.slow
 
@@ -166,35 +163,6 @@ def test_a_file_can_give_a_whole_reply(tmp_path: Path) -> None:
     with read_mesh(tmp_path / "mesh.toml") as mesh:
         send(mesh, 1)
         assert mesh.run(2).relays["a"].counters.failed >= 1
-
-
-def test_why_names_each_recipient_that_bounced_or_waits_with_its_own_reply(mesh: Mesh) -> None:
-    build(mesh, HostReply("550 5.1.1 unknown", recipient="gone@*"), HostReply("452 4.2.2 full", recipient="full@*"))
-    mesh.send("a", [TO, "gone@example.org", "full@example.org"])
-    mesh.run(1)
-    relay = mesh.relays["a"]
-    (waiting,) = relay.unfinished()
-
-    def why() -> pb.DeliveryReason:
-        found: list[MessageHistory | None] = []
-
-        async def read() -> None:
-            found.append(await relay.node.store.history(waiting.entry.queue_id))
-
-        relay.process.spawn(read())
-        assert mesh.run_until(lambda: bool(found), 1)
-        assert found[0] is not None
-        return explain_delivery(found[0], found[0].deliveries[0], DeliveryContext(relay.wall(), None, None, 0))
-
-    bounced = "bounced for gone@example.org: 550 5.1.1 unknown (about recipient: status 5.1.1)"
-    first = why()
-    assert (first.delivery.last_reply, first.delivery.about) == ("452 4.2.2 full", "recipient")
-    assert bounced in first.answer
-    mesh.answer("provider")
-    mesh.run(11)
-    last = why()
-    assert last.delivery.stage == "partly bounced"
-    assert last.answer.endswith(bounced)
 
 
 @pytest.mark.parametrize(("reply", "at"), [("421 suspicious content", "dot"), ("421 mailbox is full", "rcpt")])

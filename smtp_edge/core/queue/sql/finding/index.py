@@ -22,6 +22,7 @@ from router.class_ids import DIRECT_PREFIX, MX_VIA
 from smtp_edge.core.queue.entry import HistoryNote, to_us
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
+    RecipientsLine,
 )
 from smtp_edge.core.queue.late_outcomes import Later, list_events
 from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
@@ -30,7 +31,7 @@ from smtp_edge.core.queue.sql.changes import Change
 from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, fetch, fetch_texts, join_words
 from smtp_edge.core.queue.sql.insert import add_note, insert_into
-from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED, Row
+from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
 from smtp_edge.core.queue.sql.totals import TotalsChanges
 
 BLOCK_ENTRIES = 256
@@ -55,6 +56,9 @@ LATE = {Status.BOUNCED_LATER: list_events(Later.BOUNCED), Status.COMPLAINED: lis
 """The history events of the statuses that only reports show."""
 REPORTED = "reported"
 """Marks a block with a message whose history has such an event."""
+OF_SOME = (HistoryEvent.PART, HistoryEvent.TAKEN, HistoryEvent.DEFERRED, HistoryEvent.FAILED, HistoryEvent.EXPIRED)
+"""The history events that can have the reply of only some recipients of a delivery."""
+_OF_SOME = ", ".join(f"'{event}'" for event in OF_SOME)
 NEEDLES_MAX = 50
 """A search for more addresses than this reads all blocks, since most of them would have a match."""
 SEVERAL = "several"
@@ -62,7 +66,8 @@ SEVERAL = "several"
 _INSERT = insert_into("search_index", f"first_id, end_id, entries, undelivered, endings, {', '.join(Field)}")
 _IN_BLOCK = "queue_id >= b.first_id AND queue_id < b.end_id"
 _IS_OUTDATED = f"b.entries != (SELECT count(*) FROM entry WHERE {_IN_BLOCK})"
-_HAS_REPLY = "last_reply LIKE ? ESCAPE '!'"
+_HAS_REPLY = f"""(last_reply LIKE ? ESCAPE '!' OR instr(b.endings, '{SEVERAL}') > 0 AND (SELECT count(*) FROM note n
+ WHERE n.queue_id = d.queue_id AND event IN ({_OF_SOME}) AND lower(n.reply || n.detail) LIKE ? ESCAPE '!') > 0)"""
 _DECODER = msgspec.json.Decoder(Searchable)
 
 
@@ -127,7 +132,7 @@ def _build_block_condition(connection: Connection, query: Query, checked_to: str
         for pattern in condition:
             if pattern.field is Field.REPLY:
                 alternatives.append(_build_later_test(_HAS_REPLY, waiting_too=only_replies))
-                values += ["%" + re.sub(r"([!%_])", r"!\1", pattern.needle) + "%"] * 2
+                values += ["%" + re.sub(r"([!%_])", r"!\1", pattern.needle) + "%"] * 4
         parts.append(f"({' OR '.join(alternatives)})")
     if 0 < len(query.addresses) <= NEEDLES_MAX:
         tests = [build_containment(connection, "b.recipients", f"\n{address}\n") for address in sorted(query.addresses)]
@@ -265,7 +270,7 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     endings = _collect_endings({state for state, _ in deliveries}, events)
     if any(len(item.recipients) > 1 and item.queue_ids[0] in undelivered for item in mail):
         endings.add(SEVERAL)
-    parts = fetch_parts(connection, block) if HistoryEvent.PART in events else []
+    parts = [] if events.isdisjoint(OF_SOME) else fetch_own_replies(connection, block)
     # The words of a reply are parts of it, and are not repeated.
     replies = [reply.lower() for _, reply in (*deliveries, *parts)]
     words = [replies if field is Field.REPLY else list_values(field, mail) for field in Field]
@@ -280,9 +285,11 @@ def _collect_endings(states: set[str], events: set[str]) -> set[str]:
     return endings
 
 
-def fetch_parts(connection: Connection, span: Span) -> list[Row]:
-    """Return the queue id and the reply for each further part of the messages that have left in parts."""
-    return fetch_texts(connection, "queue_id, reply", f"note WHERE {IN_SPAN} AND event = '{HistoryEvent.PART}'", span)
+def fetch_own_replies(connection: Connection, span: Span) -> list[tuple[str, str]]:
+    """Return the queue id and the reply for each line of history about only some recipients of a delivery."""
+    rows = fetch_texts(connection, "queue_id, reply, detail", f"note WHERE {IN_SPAN} AND event IN ({_OF_SOME})", span)
+    lines = ((queue_id, reply, RecipientsLine.read(detail)) for queue_id, reply, detail in rows)
+    return [(queue_id, line.reply if line else reply) for queue_id, reply, line in lines]
 
 
 def add_late_notes(connection: Connection, _totals: TotalsChanges, notes: Sequence[tuple[str, HistoryNote]]) -> None:

@@ -14,6 +14,7 @@ from smtp_edge.core.queue.entry import (
     QueuedDelivery,
     QueueEntry,
 )
+from smtp_edge.core.queue.fates import list_fates
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
@@ -25,7 +26,7 @@ from smtp_edge.core.queue.sql.finding.index import (
     build_attempt_test,
     build_status_test,
     decode_searchable,
-    fetch_parts,
+    fetch_own_replies,
 )
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_texts
 from smtp_edge.core.queue.sql.rows import (
@@ -72,7 +73,7 @@ def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[
     replies = defaultdict[str, tuple[str, ...]](tuple)
     if query.reads_replies:
         last = fetch_texts(connection, "queue_id, last_reply", f"delivery WHERE {IN_SPAN}", read)
-        for queue_id, reply in (*last, *fetch_parts(connection, read)):
+        for queue_id, reply in (*last, *fetch_own_replies(connection, read)):
             replies[queue_id] += (reply,)
     matches: list[str] = []
     for queue_id, origin, document in reversed(rows):
@@ -146,7 +147,10 @@ def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
     decoded = tuple(map(decode_delivery, rows))
     queue_id, origin, *_, document = entry
     facts = decode_searchable(queue_id, origin, document)
-    facts.replies = replies + tuple(reply for *_, event, _, reply, _ in notes if event == HistoryEvent.PART)
     in_order = sorted((at_us, rowid, texts) for _, at_us, rowid, *texts in notes)
     history = (HistoryNote(from_us(at_us), HistoryEvent(event), *texts) for at_us, _, (event, *texts) in in_order)
-    return FoundMail(queue_id, facts, decode_entry(entry, None, Path), decoded, tuple(history))
+    mail = FoundMail(queue_id, facts, decode_entry(entry, None, Path), decoded, tuple(history))
+    facts.replies = replies + tuple(note.reply for note in mail.notes if note.event == HistoryEvent.PART)
+    if len(facts.recipients) > 1:
+        facts.replies += tuple(fate.delivery.wait.reply for fate in list_fates(mail.history))
+    return mail

@@ -14,7 +14,6 @@ export const title = "Message";
 export const refreshSeconds = () => 4;
 export const load = query => get("message", query);
 
-const FINAL_STATES = ["relayed", "failed", "expired"];
 /** The headline of each event, and the word that joins it to the next hop. */
 const EVENTS = {
   accepted: ["Accepted"], received: ["Received", "from"], attempt: ["Attempted", "at"], deferred: ["Deferred", "at"],
@@ -33,7 +32,7 @@ export function show({ cluster, query, data, memory }) {
   }
   return [
     showEnvelope(cluster, message),
-    data.waits.map(why => h("div", { key: why.queue_id }, showWait(cluster, why))),
+    data.waits.map(why => h("div", { key: why.queue_id }, showWait(cluster, why, message))),
     cluster.may_read_mail && data.waits.length > 0 && showContent(data.waits[0], memory),
     showOutcomes(message),
     card("Timeline", describePath(message), h("ol.timeline", message.timeline.map(showEvent))),
@@ -64,23 +63,28 @@ function showEnvelope(cluster, message) {
   ]));
 }
 
-function showWait(cluster, why) {
-  const waiting = why.deliveries.filter(({ delivery }) => !FINAL_STATES.includes(delivery.state));
+/** Explain the waits at one node. If the page was opened for `only` some recipients, its buttons change no others. */
+function showWait(cluster, why, { id, only, first }) {
+  const waiting = why.deliveries;
   const isHeld = waiting.map(({ delivery }) => delivery.state === "held");
   const actions = [isHeld.includes(false) && ["retry", "hold"], isHeld.includes(true) && "release", "bounce", "remove"];
-  const filter = { id: why.queue_id, node: why.node_name };
-  const act = action => action && button(sentence(action), () => changeQueue(action, { filter }), { key: action });
+  const addresses = waiting.flatMap(({ delivery }) => delivery.recipients);
+  const selection = { filter: { id: why.queue_id, node: why.node_name }, recipients: only.length ? addresses : [] };
+  const total = waiting.reduce((sum, { delivery }) => sum + delivery.recipient_count, 0);
+  const whose = why.deliveries_omitted ? " for all" : total > 1 || only.length ? ` for ${count(total, "recipient")}` : "";
+  const act = action => action && button(sentence(action) + whose, () => changeQueue(action, selection), { key: action });
   return card(`Why it waits at ${why.node_name}`, !cluster.read_only && actions.flat().map(act),
-    waiting.map(({ delivery, answer, next, needs }) => h("div.wait", { key: delivery.copy },
+    waiting.map(({ delivery, answer, next, needs }) => h("div.wait", { key: `${delivery.copy} ${delivery.recipients[0]}` },
       facts([
-        ["Reason", [deliveryBadge(delivery), " ", answer]],
+        ["Reason", [deliveryBadge(delivery), " ", prose(answer)]],
         ["Next", prose(sentence(next))],
-        ["For", waiting.length > 1 && delivery.recipients.join(", ")],
+        ["For", (waiting.length > 1 || first.recipient_count > total) && listRecipients(delivery)],
       ]),
       needs.length > 0 && table(needs, need => need.hop, [
         ["Next hop", need => need.label || need.hop, "name tight"],
         ["Needs", need => prose(need.need), "text"],
       ]))),
+    only.length > 0 && h("footer", "The other recipients are left alone. ", link("Open it for all", "message", { id })),
     why.deliveries_omitted > 0 && h("footer", `Not shown: ${count(why.deliveries_omitted, "more delivery", "more deliveries")}.`));
 }
 
@@ -117,5 +121,5 @@ function showEvent({ at, node_name: node, event, next_hop: hop, reply, reading, 
       h("b", headline), hop && ` ${joiner} ${hop}`,
       reply && h("div.reply", reply),
       detail(reading && sentence(reading)),
-      detail(text !== reply && text)));
+      detail(text !== reply && text && prose(text))));
 }

@@ -4,7 +4,9 @@ import { address, getAll } from "../api.js";
 import { drainButton } from "../dialogs.js";
 import { h } from "../dom.js";
 import { explainNoScore, latency, number, score } from "../format.js";
-import { badge, card, detail, facts, link, moment, rangeTabs, showStatus, table, tile, usage } from "../widgets.js";
+import {
+  badge, card, detail, empty, facts, link, moment, rangeTabs, showStatus, table, tile, usage,
+} from "../widgets.js";
 import { showCharts } from "./charts.js";
 import { showOutages } from "./outages.js";
 import { describeProvider, showDelivered, showRate } from "./providers.js";
@@ -12,10 +14,14 @@ import { describeProvider, showDelivered, showRate } from "./providers.js";
 export const title = "Provider";
 export const refreshSeconds = query => (query.range === "week" ? 60 : 15);
 export const load = ({ name, range }) => getAll({ outages: { range }, charts: { range }, links: { name }, day: {} });
+export const watch = ({ cluster, query }) => describeProvider(query.name, cluster).status.text;
 
 export function show({ cluster, query, data }) {
   const provider = describeProvider(query.name ?? "", cluster, data);
   const { name, exit, availability } = provider;
+  if (!exit && !availability && !data?.charts.providers.some(it => it.name === name)) {
+    return data && empty(`No provider named ${name} is known. `, link("All providers", "providers"));
+  }
   const available = span => tile(`Available, last ${span}`, availability?.[span].text ?? "unknown",
     availability?.[span].detail);
   return [
@@ -42,7 +48,7 @@ export function show({ cluster, query, data }) {
 /** A smart host that only some nodes have drained can go either way. */
 const showOrders = host => [
   host.draining_for.length < host.relays.length && drainButton("host", host, false),
-  (host.draining_for.length > 0 || host.is_set_aside) && drainButton("host", host, true),
+  (host.draining_for.length > 0 || host.is_drained || host.is_set_aside) && drainButton("host", host, true),
 ];
 
 function showCanary(canary) {

@@ -18,6 +18,7 @@ const FILTERS = ["from", "to", "login", "client", "state", "hold", "older", "nod
 const GROUPS = { recipient: "Recipient domain", sender: "Sender domain", class: "Route" };
 const STATES = [["", "Any"], ["waiting", "Waiting"], ["deferred", "Deferred"], ["due", "Due"], ["held", "Held"]];
 const HOLDS = [["", "Any"], ["operator", "An operator"], ["stop", "A stop"], ["limit", "A limit"], ["sink", "A sink"]];
+const REPLIES_MAX = 3;
 const AGES = [["", "Any"], ["300", "5 minutes"], ["3600", "1 hour"], ["14400", "4 hours"], ["86400", "1 day"]];
 
 export function show(context) {
@@ -55,9 +56,9 @@ function showList({ cluster, query, data, memory }) {
       table(data.rows, keyOf, [
         !cluster.read_only && [showPick(data.rows, memory, "Select this page"),
           row => showPick([row], memory, `Select the message to ${row.recipients[0]}`), "pick tight"],
-        ["To", showRecipients, "address"],
+        ["To", row => showRecipients(row, filter), "address"],
         ["State", row => [deliveryBadge(row), detail(describeNext(row))], "tight"],
-        ["Why it waits", showReason, "text"],
+        ["Why it waits", showReasons, "text"],
         ["Node", row => row.node, "tight"],
         ["Age", row => duration(-secondsUntil(row.received_at)), "number"],
       ], none(isFiltered ? "No queued mail matches" : "No mail is queued", data.missing)),
@@ -68,6 +69,8 @@ function showList({ cluster, query, data, memory }) {
 
 const keyOf = row => `${row.node} ${row.queue_id} ${row.copy}`;
 
+const countSelected = row => row.recipient_count - row.unselected_count;
+
 /** Remember a filter that is typed but not submitted, so that no button ignores it. */
 function noteTyping(memory, form) {
   memory.form = form;
@@ -76,14 +79,27 @@ function noteTyping(memory, form) {
 }
 
 /** Show the recipients that the filter selects. An action leaves the others alone. */
-function showRecipients(row) {
+function showRecipients(row, filter) {
   const others = row.unselected_count;
-  return [envelope(row.queue_id, { ...row, recipient_count: row.recipient_count - others }),
+  return [envelope(row.queue_id, { ...row, recipient_count: countSelected(row) }, { to: others > 0 && filter.to }),
     detail(others > 0 && `not selected: ${count(others, "other recipient")}`)];
 }
 
+/** Show why a delivery waits: its holds, or each different reply with the first recipient who got it. */
+function showReasons(row) {
+  if (row.state === "held") return [sentence(row.reason || "it is held until it is released")];
+  if (!row.own_replies.length) return showReason(row);
+  const shown = row.own_replies.slice(0, REPLIES_MAX);
+  const further = row.own_replies.length - shown.length;
+  return [
+    shown.map(own => h("div",
+      h("b", own.recipients[0], own.recipient_count > 1 && ` and ${number(own.recipient_count - 1)} more`, ": "),
+      showReason({ ...row, ...own }))),
+    detail(further > 0 && count(further, "further reply", "further replies")),
+  ];
+}
+
 function showReason({ state, cause, reason, last_reply: reply, about, attempts, blocked }) {
-  if (state === "held") return ["It is held until it is released.", detail(reply)];
   const text = cause || (state === "deferred" && !blocked && reply) || reason;
   const reading = about && about !== "unknown" && `the last reply was about the ${about}`;
   const notes = [attempts > 0 && count(attempts, "attempt"), reading];
@@ -123,8 +139,10 @@ function showActions(filter, memory) {
   if (picks.size) {
     const picked = Object.create(null);
     for (const row of picks.values()) picked[row.node] = [...(picked[row.node] ?? []), `${row.queue_id}.${row.copy}`];
+    const recipients = picks.values().reduce((sum, row) => sum + countSelected(row), 0);
+    const whose = recipients > picks.size ? ` (${count(recipients, "recipient")})` : "";
     return [button("Clear selection", clear),
-      offer(`${number(picks.size)} selected`, action => changeQueue(action, { filter, picked }, clear))];
+      offer(`${number(picks.size)} selected${whose}`, action => changeQueue(action, { filter, picked }, clear))];
   }
   const typed = memory.form ? readForm(memory.form) : filter;
   if (Object.keys(typed).length) {

@@ -73,7 +73,7 @@ function showRoute(node, route) {
       ["Next hop", hop => [showName(hop), detail(KINDS[hop.hop.split(":")[0]])], "name"],
       route.tiers.length > 1 && ["Tier", hop => (hop.tier ? `${hop.tier}` : ""), "number"],
       ["State", hop => badge(STATES[hop.state] ?? hop.state, toneOf(hop.state))],
-      ["Share of mail", hop => meter(hop.share)],
+      ["Share of mail", hop => (route.next_hops.some(it => it.share > 0) ? meter(hop.share) : "no mail")],
       ["Reason", hop => hop.reason, "text"],
       ["Reliable", showReliability, "number"],
       route.next_hops.some(hop => "arrival_s" in hop) && ["Arrives in", showArrival, "number"],

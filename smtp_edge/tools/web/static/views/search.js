@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { h } from "../dom.js";
-import { duration, latency, number, time } from "../format.js";
+import { duration, latency, none, number, time } from "../format.js";
 import {
   badge, card, choiceField, detail, envelope, filters, link, moment, table, textField, toneOf,
 } from "../widgets.js";
@@ -50,7 +50,7 @@ const showDelay = seconds => (seconds ? (seconds < 90 ? latency : duration)(seco
 
 /** Show the recipient whose fate leads. The address of an alias stays, because it is what people have written to. */
 function showRecipient({ id, first, fates, lead }, { q, to }) {
-  const isExpanded = fates.some(fate => fate.status === "expanded");
+  const isExpanded = fates.some(fate => fate.status === "expanded") && !lead.named_count;
   const recipients = isExpanded || !lead.recipients.length ? first.recipients : lead.recipients;
   return envelope(id, { ...first, recipients }, { q, to });
 }
@@ -62,12 +62,12 @@ export const describeOthers = ({ others }) =>
   others.length > 0 && `others: ${others.map(it => `${number(it.count)} ${it.status.replace("-", " ")}`).join(", ")}`;
 
 /** Show what has become of some recipients, and any doubt. Mail that is "passed" is at a node that has not told its end. */
-export function showOutcome({ status, reply, unverified, may_be_lost: mayBeLost }) {
+export function showOutcome({ status, state, reply, unverified, may_be_lost: mayBeLost }) {
   if (status === "passed") return badge(`${/^(taken over|exported)/.exec(reply)?.[0] ?? "passed on"}, end unknown`, "warn");
   if (status === "delivered" && mayBeLost) {
     return h("span", { title: "The provider accepted it at a time when it lost canaries." }, badge("may be lost", "warn"));
   }
-  const text = status.replace("-", " ");
+  const text = state === "expired" ? "expired and bounced" : status.replace("-", " ");
   return unverified ? badge(`${text}, unverified`, "warn") : badge(text, toneOf(status));
 }
 
@@ -87,7 +87,8 @@ function describeReach({ finished_since: finished, refused_since: refused }) {
 
 function describeNothing(query, data) {
   if (data.before) return "Nothing matches so far. Choose Older to search further back.";
-  const nothing = data.missing.length ? "Nothing matches on the nodes that answered." : "Nothing matches.";
+  const tags = data.with_tags && ` For mail to that address with a +tag, search for ${data.with_tags}.`;
+  const nothing = none("Nothing matches", data.missing) + tags;
   const mayMeanSubject = query.subject || query.q?.split(/\s+/).some(word => word && !word.includes("@"));
   if (!mayMeanSubject || data.keeps_subjects) return nothing;
   return `${nothing} Subjects are not kept, so search by address instead, or ask for queue.history_subjects.`;

@@ -1,7 +1,7 @@
 // Who sends the most, who is near a limit, and who is stopped.
 
 import { get } from "../api.js";
-import { changeQueue, changeSender } from "../dialogs.js";
+import { changeQueue, changeSender, removeSenderMail } from "../dialogs.js";
 import { h } from "../dom.js";
 import { number, sentence } from "../format.js";
 import { badge, button, card, detail, link, meter, moment, table, textField, usage } from "../widgets.js";
@@ -44,7 +44,7 @@ function showStops(cluster, { stops }) {
     ["Reason", stop => stop.reason, "text"],
     ["Held", stop => link(number(stop.held), "queue", { hold: `stop:${stop.name}` }), "number"],
     !cluster.read_only && ["", stop => [showOrder({ stop: stop.name }), " ",
-      stop.held > 0 && showAction("remove", "stop", stop.name)], "number"],
+      showRemoval(stop.name)], "number"],
   ], "No sender is stopped."));
 }
 
@@ -53,7 +53,7 @@ function showAboveLimit(cluster, { above_limit: held }) {
     ["Sender", name => name, "name text"],
     ["Held", name => link(number(held[name]), "queue", { hold: `limit:${name}` }), "number"],
     !cluster.read_only &&
-      ["", name => [showAction("release", "limit", name), " ", showAction("remove", "limit", name)], "number"],
+      ["", name => [showRelease(name), " ", showRemoval(name)], "number"],
   ]));
 }
 
@@ -71,8 +71,9 @@ function showOrder({ name, stop }) {
   return button(sentence(order), () => changeSender(order, sender), { "aria-label": `${sentence(order)} ${sender}` });
 }
 
-/** Offer an action on the mail that a stop or a limit holds under a name. */
-function showAction(action, holder, name) {
-  const act = () => changeQueue(action, { filter: { hold: `${holder}:${name}` } });
-  return button(`${sentence(action)} mail`, act, { "aria-label": `${sentence(action)} mail of ${name}` });
+function showRelease(name) {
+  const release = () => changeQueue("release", { filter: { hold: `limit:${name}` } });
+  return button("Release mail", release, { "aria-label": `Release mail of ${name}` });
 }
+
+const showRemoval = name => button("Remove mail", () => removeSenderMail(name), { "aria-label": `Remove mail of ${name}` });

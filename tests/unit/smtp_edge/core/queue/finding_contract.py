@@ -11,6 +11,7 @@ from msgspec import structs
 
 from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
+from smtp_edge.core.queue.naming import Naming
 from smtp_edge.core.queue.outage_log import Sight, Summary, Topic
 from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.query import (
@@ -90,7 +91,7 @@ class FindingContract:
             assert await find_all(store, query) == [queue_id]
         (found,) = (await store.finder.search(query, "", 1)).found
         record = convert_mail(found, "relay", {}, with_events=False)
-        narrow_recipients(record, found.facts, build_condition(Field.RECIPIENT, ["old@"]), (), 10)
+        narrow_recipients(record, Naming.read(["old@"], []).select_stored(found.facts), 10, only_named=True)
         assert [list(outcome.recipients) for outcome in record.outcomes] == [["new@example.net"]]
 
     @pytest.mark.slow

@@ -98,3 +98,9 @@ def test_a_route_with_stuck_mail_is_shown_before_an_empty_one(waiting, stopped, 
     spent = pb.RouteEntry(class_id="shop", next_hops=[hop("host:main", "out-of-quota")])
     state = NodeState(pb.GetStatusResponse(), queue, pb.GetRoutesResponse(routes=[spent]))
     assert list_routes(["default", "news", "shop", "mx:slow.example"], stopped, [state])[0] == first
+
+
+def test_a_failover_is_named_and_mail_that_goes_both_ways_is_no_detour():
+    rows = {a: [row(hop("host:main", "down"), hop("host:spare", cost=10), hop(f"peer:{b}"))] for a, b in ("ab", "ba")}
+    graph = build(rows, ["a default host:spare", "a default peer:b", "b default peer:a"])
+    assert (graph["failover"], graph["detours"]) == ("spare has taken over from main (down)", [])

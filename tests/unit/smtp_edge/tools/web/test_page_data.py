@@ -222,3 +222,26 @@ def test_a_provider_has_the_newest_canary_that_any_node_knows() -> None:
     seen.relays["mx2"].status.canaries.add(host="a", sent_unix_s=20, took_s=2)
     first, second = build_page(seen, {})["exits"]
     assert (first["canary"]["took_s"], second["canary"]) == (2, None)
+
+
+@pytest.mark.parametrize(
+    ("gone", "text", "count"),
+    [
+        (node("hq", "left"), "stopped", 2),
+        (node("hq", "left", draining=True, waiting=[pb.ClassBacklog(count=1)]), "stopped", 2),
+        (node("hq", "left", draining=True), "has left", 1),
+        (node("mx1-2", "left", machine="mx1"), "has left", 1),
+        (node("hq", "revoked"), "is revoked", 1),
+    ],
+)
+def test_a_stopped_node_is_counted_unless_it_has_retired(gone, text, count):
+    page = build_page(Sample(100.0, "mx1", [node("mx1", "this node"), gone], [], {"mx1": answers("mx1")}), {})
+    (shown,) = (relay for relay in page["relays"] if relay["name"] == gone.name)
+    assert (shown["status"]["text"], page["totals"]["relays"], page["totals"]["relays_in_use"]) == (text, count, 1)
+
+
+def test_a_drain_is_shown_although_no_running_node_has_the_provider():
+    seen = sample()
+    seen.relays["mx1"].status.orders.hosts.add(host="main", order=pb.Order(at="2027-01-08T10:00:00Z", cluster=True))
+    (host,) = build_page(seen, {})["exits"]
+    assert (host["name"], host["status"]["text"], host["is_drained"]) == ("main", "draining", True)

@@ -191,6 +191,13 @@ async def test_mail_that_has_left_since_the_count_is_skipped(browser: ClientSess
     assert done["notes"] == ["1 delivery had left or changed since the count"]
 
 
+@pytest.mark.slow
+async def test_more_ticks_than_fit_in_one_request_are_counted(browser: ClientSession, served: Served) -> None:
+    queue_ids = [put(served).entry.queue_id for _ in range(2)]
+    picked = {"relay-a": [f"{queue_id}.{copy}" for queue_id in queue_ids for copy in range(600)]}
+    assert (await ask(browser, "count", {"action": "hold", "filter": {}, "picked": picked}))["total"] == 2
+
+
 async def test_an_empty_selection_never_means_all_mail(browser: ClientSession, served: Served) -> None:
     put(served)
     for fields in ({}, {"picked": {}}, {"picked": {"relay-a": []}, "all": True}):
