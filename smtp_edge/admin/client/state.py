@@ -331,7 +331,8 @@ def _build_totals(
     lacks = tuple(sorted(unknown))
     unasked = tuple(relay.name for relay in present if not relay.asked)
     absent = [relay for relay in relays if not relay.present]
-    away = tuple(relay.name for relay in absent if (relay.listed and not relay.is_stopped) or relay.waiting)
+    lost = [relay for relay in absent if relay.listed and not relay.is_stopped]
+    away = tuple(relay.name for relay in absent if relay in lost or relay.waiting)
     attempts = [key for key in rates if key.hop and key.class_id != EVENTS_CLASS]
     return Totals(
         clients_mps=Figure(round(sum(relay.clients_mps for relay in present), 1), () if unasked else lacks),

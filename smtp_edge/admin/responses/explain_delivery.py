@@ -328,7 +328,8 @@ def _name_releases(delivery: QueuedDelivery) -> str:
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
     """Quote the line of history about a delivery's hold, or list its holds if no line is certain to tell all."""
     wait = delivery.wait
-    orders = [note for note in history.notes if note.event in ORDERS and note.detail and not note.cause]
+    explained = (note for note in history.notes if note.event in ORDERS and note.detail)
+    orders = [note for note in explained if not note.cause]
     if wait.held_by:
         orders = [note for note in orders if (note.event, note.detail) == (HistoryEvent.HELD, wait.held_by)]
     elif wait.holds != (BY_OPERATOR,) and len(history.deliveries) > 1:  # the last line may be about another delivery

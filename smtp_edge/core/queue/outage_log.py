@@ -374,7 +374,7 @@ def count_mail(
     counts: dict[str, Counter[int]] = defaultdict(Counter)
     for part in _select_slices(pages, since_s, until_s):
         bucket_min = bisect_left(DELAY_BOUNDS_S, part.since_s - since_s) if only_backlog else 0
-        for route in part.mail.keys() & (routes or part.mail):
+        for route in _select_routes(part, routes):
             for provider, buckets in part.mail[route].items():
                 for bucket, count in buckets.items():
                     if bucket >= bucket_min:
@@ -386,7 +386,11 @@ def list_estimated(pages: Iterable[Summary], since_s: float, until_s: float, rou
     """Return the providers whose count for a period is an estimate, because an end of it lies within their slice."""
     parts = (part for page in pages for part in (page.slices if isinstance(page, Page) else [page]))
     divided = (part for part in parts if any(part.since_s < end_s < part.until_s for end_s in (since_s, until_s)))
-    return {name for part in divided for route in part.mail.keys() & (routes or part.mail) for name in part.mail[route]}
+    return {name for part in divided for route in _select_routes(part, routes) for name in part.mail[route]}
+
+
+def _select_routes(part: Slice | Summary, routes: Collection[str]) -> set[str]:
+    return part.mail.keys() & (routes or part.mail)
 
 
 def _select_slices(pages: Iterable[Summary], since_s: float, until_s: float) -> Iterator[Slice | Summary]:
