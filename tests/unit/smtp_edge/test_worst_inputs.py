@@ -113,6 +113,7 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], Iterator[bytes]]] = {
 WITHOUT_STRANGERS = {
     "admin/client/times.py": "it parses an operator's argument",
     "base/smtp/bounded_parser.py": "its callers are tested",
+    "base/smtp/transfer_encoding.py": "it decodes parts that its callers have parsed, which are tested",
     "tools/submit.py": "it builds an operator's message",
     "features/builtin_sinks/lists/notices.py": "it builds messages from checked addresses and short subjects",
     "features/notify/mailbox.py": "it builds messages from configured addresses and short titles",

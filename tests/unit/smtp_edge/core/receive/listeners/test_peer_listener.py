@@ -36,7 +36,7 @@ async def test_a_member_transfers_with_token_trace_and_age(tmp_path: Path, autho
     async with open_peer_listener(tmp_path, build_identity(authority, "self")) as door:
         client = await door.dial(peer.client_context())
         await client.reply()
-        assert "XSMTPMESH STATE" in await client.say("EHLO peer.test")
+        assert "XSMTPMESH STREAM=" in await client.say("EHLO peer.test")
         assert (await client.say(f"MAIL FROM:<a@b.c> XTOKEN={NODE}/Q1/0 XTRACE={NODE},{NODE} XAGE=12")).startswith(
             "250"
         )
