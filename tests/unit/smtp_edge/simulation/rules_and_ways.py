@@ -35,7 +35,6 @@ ORIGINS = {
 }
 TEXT = b"the diagnosis"
 UNKNOWN_USER = HostReply("550 5.1.1 no such user", "rcpt", recipient="typo@*")
-LATER = HostReply("451 4.2.0 later", "rcpt")
 
 
 class Rules(Sink):
@@ -154,13 +153,20 @@ def move_queue(mesh: Mesh) -> None:
     mesh.restart("b")
 
 
+def drain(mesh: Mesh) -> None:
+    mesh.drain("a")
+    for host in ("open", "safe"):
+        mesh.block("a", host)
+
+
 def restart(mesh: Mesh) -> None:
     mesh.kill("a")
     mesh.run(1).restart("a")
 
 
 def move(mesh: Mesh) -> None:
-    ask_for(mesh, "ChangeQueue", action="move", all=True, to_node="b")
+    mesh.restart("open")  # a node without a working host takes no mail
+    ask_for(mesh.run(35), "ChangeQueue", action="move", all=True, to_node="b")
 
 
 def stay(mesh: Mesh) -> None:
@@ -169,7 +175,7 @@ def stay(mesh: Mesh) -> None:
 
 STEPS = {
     Way.TRANSFER: (["ann@example.net"], stay),
-    Way.DRAIN: (["ann@example.net"], lambda mesh: mesh.drain("a")),
+    Way.DRAIN: (["ann@example.net"], drain),
     Way.MOVE: (["ann@example.net"], move),
     Way.RESTART: (["ann@example.net"], restart),
     Way.DIVISION: (["ann@example.net", "bob@example.net"], die),
@@ -181,7 +187,7 @@ STEPS = {
     Way.PASSED_ON: (["kept@lists.example.org"], die),
     Way.REPORT: (["typo@example.net"], stay),
 }
-"""For each way that is simulated, the recipients, and what happens while the hosts defer the mail."""
+"""For each way that is simulated, the recipients, and what happens while the hosts are down."""
 
 
 def declare(mesh: Mesh, way: Way) -> None:
@@ -203,7 +209,8 @@ def play(way: Way) -> Run:
         declare(mesh, way)
         mesh.run(10)
         for host in ("open", "safe"):
-            mesh.answer(host, LATER)
+            mesh.kill(host)  # a deferral would keep the mail at its host, even without a rule
+        mesh.run(70)
         for name in (*ALL_RULES, *ORIGINS):
             message = build_message(name, recipients)
             assert call(mesh, "a", lambda node, message=message: node.acceptor.accept(message)).code == 250
@@ -211,9 +218,10 @@ def play(way: Way) -> Run:
         run.settings = mesh.relays["a"].settings
         step(mesh)
         mesh.run(3)
-        for host in ("open", "safe"):
+        for host in ("open", "safe"):  # the forbidden host is at first the only one that works
+            mesh.restart(host)
             mesh.answer(host, UNKNOWN_USER)
-        retry(mesh)
+            retry(mesh.run(35))
         if step is die:
             run.causes = {finding.cause for finding in mesh.health("b")}
             mesh.restart("a")
