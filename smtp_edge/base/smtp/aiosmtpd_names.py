@@ -7,6 +7,7 @@ import warnings
 
 with warnings.catch_warnings():
     warnings.filterwarnings("ignore", "'typing.ByteString'", DeprecationWarning)
+    from aiosmtpd import handlers, smtp
     from aiosmtpd.proxy_protocol import AF, PROTO, V2_CMD, get_proxy
     from aiosmtpd.smtp import MISSING, SMTP, AuthResult, Envelope, LoginPassword, Session
 
@@ -21,4 +22,6 @@ __all__ = [
     "LoginPassword",
     "Session",
     "get_proxy",
+    "handlers",
+    "smtp",
 ]

@@ -16,9 +16,9 @@ from collections.abc import Awaitable, Mapping
 from typing import Any, NoReturn
 
 import structlog
-from aiosmtpd import handlers, smtp
 
 from smtp_edge.base.runtime.async_methods import check_async, is_async
+from smtp_edge.base.smtp.aiosmtpd_names import handlers, smtp
 from smtp_edge.config.values.arguments import read_signature
 from smtp_edge.envelope import BodyType, Client, Envelope, Recipient
 from smtp_edge.reply import Reply, clean_text

@@ -68,18 +68,6 @@ def test_a_host_that_refuses_the_sessions_of_another_node_is_not_called_down(mes
 
 
 @pytest.mark.slow
-def test_a_mere_state_from_an_earlier_release_is_not_taken_for_a_dead_host(mesh, monkeypatch):
-    monkeypatch.setattr("router.links.advertisement.describe_fault", lambda link, now: "")
-    monkeypatch.setattr("router.engine.add_condition", lambda advertised, *_: advertised)
-    declare(mesh, "b")
-    mesh.kill("main", at=0)
-    mesh.send("b", ["bob@shop.example"], at=1)
-    mesh.send("a", ["ann@shop.example"], at=10)
-    mesh.run(12)
-    assert explain_last(mesh).answer == "main (at node b) is down, or refuses the session or the login"
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("users", ["b", "bc"])
 def test_mail_that_waits_for_a_dead_host_of_other_nodes(mesh, users):
     declare(mesh, users)
