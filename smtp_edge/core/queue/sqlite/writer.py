@@ -38,6 +38,8 @@ log = structlog.get_logger()
 
 TRIAL_S = 1.0
 """The shortest time between two tests of a failing disk."""
+UNMEASURED_COMMITS = 8
+"""Of commits without new mail, one in so many allocates space. With more, the reserve has to cover more growth."""
 PLACE_CHECK_S = 0.1
 """The shortest time between two checks that the database's files are in place. A lower value slows commits down."""
 
@@ -131,8 +133,7 @@ class SQLiteWriter(GroupCommitWriter):
         try:
             done = apply_sets(connection, batch)
             results = [done.get(job) or job.apply(connection) for job in batch]
-            ((pages,),) = connection.execute("PRAGMA page_count").fetchall()
-            self._reserve.extend_database(pages * PAGE_BYTES)
+            self._make_room(batch)
             connection.execute("COMMIT")
         except BaseException:
             if connection.in_transaction:  # SQLite has rolled back already if the disk was full
@@ -141,6 +142,13 @@ class SQLiteWriter(GroupCommitWriter):
         if len(batch) != 1 or not isinstance(batch[0].change, Probe):  # an idle node must not send new memos
             self.commits += 1
         return results
+
+    def _make_room(self, batch: Sequence[Job[Any]]) -> None:
+        """Allocate the space that the open transaction needs in the database's file. Raises OSError."""
+        is_due = self.fault is not None or self.commits % UNMEASURED_COMMITS == 0
+        if is_due or any(job.change.adds_mail for job in batch):
+            ((pages,),) = self._connection.execute("PRAGMA page_count").fetchall()
+            self._reserve.extend_database(pages * PAGE_BYTES)
 
     def clean_up(self, results: Sequence[JobResult]) -> None:
         """Remove spool files and make a checkpoint if one is due. This delays the next batch, but no caller."""

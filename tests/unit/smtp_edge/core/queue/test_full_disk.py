@@ -69,6 +69,8 @@ async def test_full_disk_refuses_and_recovers(small_disk: Path, monkeypatch: pyt
     store = build_store(small_disk / "queue")
     await store.open()
     accepted: list[Claim] = []
+    recover = writer_module.SQLiteWriter.recover
+    monkeypatch.setattr(writer_module.SQLiteWriter, "recover", lambda _: None)  # emptying the log would make room
     with pytest.raises(StoreFull):
         await fill(store, accepted)
     assert accepted
@@ -79,6 +81,7 @@ async def test_full_disk_refuses_and_recovers(small_disk: Path, monkeypatch: pyt
     with pytest.raises(StoreFull):
         await store.put(build_new())
     ballast.unlink()
+    monkeypatch.setattr(writer_module.SQLiteWriter, "recover", recover)
     await eventually_put(store)
     assert (small_disk / "queue" / "reserve").exists()
     await store.close()
