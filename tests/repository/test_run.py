@@ -24,6 +24,7 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
         return 0
 
     monkeypatch.setattr(shell, "call", call)
+    monkeypatch.setattr(shell, "become", call)
     monkeypatch.setattr(environment, "prepare", lambda locks: None)
     monkeypatch.setattr(programs, "install_peers", lambda: None)
     monkeypatch.setattr(programs, "install_visitor_tools", lambda: None)

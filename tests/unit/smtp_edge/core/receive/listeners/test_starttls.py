@@ -50,7 +50,8 @@ CERTIFICATES = {
     "expired": issue(HOST, AUTHORITY, names=(HOST,), begins=NOW - 2 * DAY, ends=NOW - DAY),
     "not valid yet": issue(HOST, AUTHORITY, names=(HOST,), begins=NOW + DAY, ends=NOW + 2 * DAY),
     "another name": issue("other.test", AUTHORITY, names=("other.test",)),
-    "no name": issue(HOST, AUTHORITY),
+    "right common name": issue(HOST, AUTHORITY),
+    "another common name": issue("other.test", AUTHORITY),
     "self-signed": issue(HOST, names=(HOST,)),
     "another authority": issue(HOST, issue("authority", ca=True), names=(HOST,)),
     "of a client": issue(HOST, AUTHORITY, names=(HOST,), usage=None, ends=NOW + timedelta(seconds=-1)),
@@ -61,7 +62,7 @@ CERTIFICATES = {
 @pytest.mark.parametrize("which", CERTIFICATES)
 async def test_our_client_accepts_only_the_right_certificate(tmp_path: Path, which: str, tls: str) -> None:
     result = await _attempt(tmp_path, CERTIFICATES[which], tls, tls)
-    assert result is (OutcomeKind.ACCEPTED if which == "right" else OutcomeKind.TLS_FAILED)
+    assert result is (OutcomeKind.ACCEPTED if which.startswith("right") else OutcomeKind.TLS_FAILED)
 
 
 @pytest.mark.parametrize("demand", ["opportunistic", "encrypted"])
