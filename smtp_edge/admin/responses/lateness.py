@@ -3,12 +3,14 @@
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 
+from router.decision import OutcomeKind
 from router.value import replace
 from router.waiting import describe_failure, names_host
 from smtp_edge.admin.wording import THEN
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
 from smtp_edge.core.queue.fates import list_divided_attempts
 from smtp_edge.core.queue.history_lines import (
+    AttemptLine,
     HistoryEvent,
     RecipientsLine,
 )
@@ -22,14 +24,22 @@ def explain_lateness(delivery: QueuedDelivery, notes: Sequence[HistoryNote], del
     """Return the faults and limits that a finished delivery has met, or an empty string if none is recorded.
 
     Lines of history do not name their delivery. So if the message has several, only the causes that name the delivery's
-    last host count, and none for a large list.
+    last host count, no refusal unless it names the recipients, and nothing for a large list.
     """
     if deliveries_count > COPIES_MAX:
         return ""
-    causes = _list_causes(_keep_own_replies(delivery, _cut_at_end(delivery, notes), list_divided_attempts(notes)))
+    divided = list_divided_attempts(notes)
+    earlier = _cut_at_end(delivery, notes)
+    if deliveries_count > 1:
+        earlier = [note for note in earlier if (note.at, note.hop) in divided or not _is_refusal(note)]
+    causes = _list_causes(_keep_own_replies(delivery, earlier, divided))
     if deliveries_count > 1:
         causes = [cause for cause in causes if names_host(cause, delivery.last_hop)]
     return THEN.join(causes[-CAUSES_MAX:])
+
+
+def _is_refusal(note: HistoryNote) -> bool:
+    return note.event == HistoryEvent.ATTEMPT and AttemptLine.read(note.detail).kind == OutcomeKind.MESSAGE_REFUSED
 
 
 def _cut_at_end(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Sequence[HistoryNote]:

@@ -4,7 +4,7 @@ The queue knows states such as "relayed", which may mean delivered, passed to a 
 functions tell them apart with the help of the message's history. They do no I/O.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -39,6 +39,8 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 UNNAMED = "and others"
 """Ends the recipients of an outcome if the history does not name all of them, as in earlier releases."""
 DIFFERENT_REPLIES = "the recipients got different replies"
+NAMED_MAX = 10
+"""The most accepted recipients that one event names."""
 EVENTS_MAX = 500
 """The most events of one record. Of a longer history the middle is left out."""
 _ENDED_BY_ORDER = {HistoryEvent.REMOVED: Status.REMOVED, HistoryEvent.BOUNCED: Status.BOUNCED}
@@ -345,10 +347,13 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
     """Return the arrival and the history of a message. What happened before a takeover bears the former node's name."""
     entry = mail.entry
     with_lines = list_divided_attempts(mail.notes)
+    taken = defaultdict[tuple[datetime, str], list[str]](list)
+    for line in mail.notes:
+        taken[line.at, line.hop] += line.taken
     notes = tuple(
-        _reword(note, with_lines.keys())
+        _reword(note, with_lines.keys(), taken[note.at, note.hop])
         for note in mail.notes
-        if note.event != HistoryEvent.TAKEN  # outcomes show these
+        if note.event != HistoryEvent.TAKEN  # the line of their attempt names these recipients
     )
     arrived_at = read_time(mail.queue_id) or entry.received_at
     if entry.trace:
@@ -379,16 +384,23 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
     return events
 
 
-def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]]) -> _Shown:
+def _name_some(addresses: Sequence[str]) -> str:
+    more = len(addresses[NAMED_MAX:])
+    return ", ".join(addresses[:NAMED_MAX]) + (f" and {more} more" if more else "")
+
+
+def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]], taken: Sequence[str]) -> _Shown:
     """Replace the queue's own terms in a line of the history, whose stored form other code and releases read.
 
     The attempts in `divided` have got several replies, which the lines after them give with their recipients.
+    `taken` has the recipients that the line's attempt has accepted, if others have got another reply.
     """
     shown = _Shown(note.at, note.event, note.hop, note.reply, reword_hold(note.detail))
     if note.event == HistoryEvent.ATTEMPT and (note.at, note.hop) in divided:
         return shown._replace(reply="", detail=DIFFERENT_REPLIES)
     if note.event == HistoryEvent.RELAYED:
-        return shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
+        shown = shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
+        return shown._replace(detail=f"for {_name_some(taken)}; {shown.detail}") if taken else shown
     if line := RecipientsLine.read(note.detail):
         return shown._replace(detail=f"for {line.describe()}")
     if note.event != HistoryEvent.BOUNCED or not (notice := NoticeLine.read(note.detail)):

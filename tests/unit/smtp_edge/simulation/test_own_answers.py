@@ -115,6 +115,35 @@ def test_each_reader_gives_a_recipient_its_own_answer(seed):
                 assert [words in part.reason for part in own] == [True] * (status in ("waiting", "held"))
 
 
+def test_the_timeline_says_for_whom_a_host_has_accepted_a_message(mesh):
+    mesh.host("provider")
+    mesh.relay("a", exits=["provider"])
+    mesh.answer("provider", HostReply(REFUSALS[0], recipient="ann@example.org"))
+    mesh.send("a", ["ann@example.org", "bob@example.org"])
+    mesh.run(5)
+    (message,) = find_mail(Cluster(mesh), pb.MailFilter(words=["ann@example.org"]), with_events=True).messages
+    (delivered,) = [event for event in message.timeline if event.event == "delivered"]
+    assert delivered.detail.startswith("for bob@example.org; ")
+
+
+def test_a_delay_is_not_explained_with_the_reply_to_another_delivery(mesh):
+    mesh.host("provider")
+    mesh.relay("a", exits=["provider"])
+    full = HostReply(REFUSALS[0], recipient="ann@example.org")
+    mesh.answer("provider", full, HostReply(REFUSALS[1], recipient="bob@example.org"))
+    mesh.send("a", ["ann@example.org", "bob@example.org"])
+    mesh.run(3)
+    bob = pb.Selection(recipients=["bob@example.org"])
+    call(mesh, "a", "ChangeQueue", pb.ChangeQueueRequest(action="hold", selection=bob))
+    mesh.answer("provider", full)
+    mesh.run(15)
+    call(mesh, "a", "ChangeQueue", pb.ChangeQueueRequest(action="release", selection=bob))
+    mesh.run(3)
+    wanted = pb.MailFilter(words=["bob@example.org"])
+    lead = list_fates(find_mail(Cluster(mesh), wanted).messages[0], wanted).lead
+    assert (lead.status, lead.cause) == ("delivered", f"provider said: {REFUSALS[1]}")
+
+
 def test_recipients_with_one_reply_are_not_named_in_the_history(mesh):
     mesh.host("provider")
     mesh.relay("a", exits=["provider"])
