@@ -4,6 +4,7 @@ import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from operator import add
 
@@ -93,13 +94,14 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
         if isinstance(item, FoundRefusal):
             record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
         else:
+            mark_missed = node.senders.held.mark_missed
             record = convert_mail(
-                item,
+                replace(item, deliveries=tuple(map(mark_missed, item.deliveries))),
                 node.settings.node.name,
                 names,
                 with_events=request.with_events,
                 outages=node.canaries.outages,
-                members=members,
+                members=list(map(mark_missed, members)),
                 find_cause=node.dispatcher.describe_cause,
             )
         count_max = request.recipients_max or RECIPIENTS_DEFAULT

@@ -44,7 +44,11 @@ async def list_senders(node: Node, request: pb.ListSendersRequest) -> pb.SenderL
         for use in senders.gate.list_uses(min(request.count_max or USES_DEFAULT, USES_MAX))
     ]
     return pb.SenderList(
-        stops=stops, uses=uses, missing=missing, above_limit=dict(counts.above_limit.most_common(USES_MAX))
+        stops=stops,
+        uses=uses,
+        missing=missing,
+        above_limit=dict(counts.above_limit.most_common(USES_MAX)),
+        missed={name: counts.stopped[name] for name in senders.held.list_ended(counts)},
     )
 
 

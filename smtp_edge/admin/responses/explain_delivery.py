@@ -29,7 +29,7 @@ from smtp_edge.core.queue.history_lines import (
     split_reading,
 )
 from smtp_edge.core.queue.selection import Damaged
-from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Holder, reword_hold
+from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Hold, Holder, MissedByRemoval, reword_hold
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 FINISHED = "nothing: this node has finished with it"
@@ -319,10 +319,15 @@ def _explain_expansion(history: MessageHistory, delivery: QueuedDelivery, contex
 def _name_releases(delivery: QueuedDelivery) -> str:
     """Name the commands that end the holds of a delivery."""
     holds = delivery.wait.holds
-    orders = [f"sender resume {hold.name.removeprefix('sender:')}" for hold in holds if hold.holder is Holder.STOP]
+    orders = [_name_sender_order(hold) for hold in holds if hold.holder is Holder.STOP]
     if len(orders) < len(holds):
         orders.append(f"queue release {delivery.queue_id}")
     return " and ".join(f"`smtpmesh {order}`" for order in orders)
+
+
+def _name_sender_order(hold: Hold) -> str:
+    verb = "release" if isinstance(hold, MissedByRemoval) else "resume"
+    return f"sender {verb} {hold.name.removeprefix('sender:')}"
 
 
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
@@ -333,6 +338,8 @@ def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: 
     if wait.held_by:
         orders = [note for note in orders if (note.event, note.detail) == (HistoryEvent.HELD, wait.held_by)]
     elif wait.holds != (BY_OPERATOR,) and len(history.deliveries) > 1:  # the last line may be about another delivery
+        orders = []
+    if any(isinstance(hold, MissedByRemoval) for hold in wait.holds):  # its line says that the sender is stopped
         orders = []
     if not orders or orders[-1].event == HistoryEvent.RELEASED or len(wait.holds) > 1:
         words = wait.describe_holds()
@@ -419,6 +426,10 @@ def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
 
 def _describe_end_time(history: MessageHistory, delivery: QueuedDelivery) -> str:
     """Say when a delivery ended. If a hop gave several parts of a message the same reply, only a span is known."""
+    if delivery.state is DeliveryState.EXPIRED and delivery.wait.reason not in AFTER_ATTEMPT:
+        expiries = [note for note in history.notes if note.event == HistoryEvent.EXPIRED]
+        is_whole = len(history.entry.envelope.recipients) == len(delivery.recipients)  # the lines name no delivery
+        return f" at {convert.convert_time(expiries[-1].at)}" if expiries and is_whole else ""
     last = _find_last_note(history.notes, delivery)
     if last is None:
         return ""

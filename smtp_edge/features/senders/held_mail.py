@@ -9,13 +9,14 @@ from collections import Counter
 from collections.abc import AsyncIterator, Collection, Sequence
 from dataclasses import dataclass, field
 
+from router.value import replace
 from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.control.queue_commands import PAGE, QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, QueueEntry
+from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.wait import Hold, Holder
+from smtp_edge.core.queue.wait import Hold, Holder, MissedByRemoval
 from smtp_edge.features.senders.removals import Removals, find_name
 from smtp_edge.features.senders.stops import Stops
 
@@ -52,6 +53,19 @@ class HeldMail:
         """Return the hold that a message must get because its sender is stopped or a removal has missed it, or None."""
         name = find_name(self._stops.names, entry) or self._removals.find(entry)
         return Hold(Holder.STOP, name) if name else None
+
+    def list_ended(self, counts: MailCounts) -> list[str]:
+        """Return the stops that have ended, and still hold mail because their removal has missed it."""
+        return list(filter(self._outlasts_stop, counts.stopped))
+
+    def mark_missed(self, delivery: QueuedDelivery) -> QueuedDelivery:
+        """Return a delivery for display, in which the holds of such stops do not claim that the sender is stopped."""
+        holds = delivery.wait.holds
+        ended = [hold for hold in holds if hold.holder is Holder.STOP and self._outlasts_stop(hold.name)]
+        if not ended:
+            return delivery
+        marked = tuple(MissedByRemoval(hold.holder, hold.name) if hold in ended else hold for hold in holds)
+        return replace(delivery, wait=replace(delivery.wait, holds=marked))
 
     async def count(self, waiting_of: str = "", resuming: Collection[str] = ()) -> MailCounts:
         """Count the held mail, the other mail of the sender `waiting_of`, and what only the stops `resuming` hold."""
@@ -153,6 +167,10 @@ class HeldMail:
                     keys &= set(result.changed)
                 left |= keys
         return left, stay
+
+    def _outlasts_stop(self, name: str) -> bool:
+        order = self._stops.orders.get(name)
+        return order is not None and not order.stopped and name in self._removals
 
     def _is_missed(self, claim: Claim) -> bool:
         return bool(self._removals.find(claim.entry))

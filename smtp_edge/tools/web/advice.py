@@ -41,6 +41,7 @@ COMMANDS = {
     r"run `smtpmesh queue release [^`]*`": "release it",
     r"`smtpmesh queue release [^`]*`": "it is released",
     r"`smtpmesh sender resume ([^`]*)`": r"\1 is resumed",
+    r"`smtpmesh sender release ([^`]*)`": r"the mail of \1 is released in Senders",
     r"see `smtpmesh health`": "see the Overview",
     r" \(`smtpmesh host undrain`\)": "",
 }

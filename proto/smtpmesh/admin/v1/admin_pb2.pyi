@@ -5101,10 +5101,31 @@ class SenderList(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class MissedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STOPS_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     ABOVE_LIMIT_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def stops(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoppedSender]: ...
     @_builtins.property
@@ -5119,6 +5140,10 @@ class SenderList(_message.Message):
     def above_limit(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """deliveries that are held because of a limit, by the sender's name"""
 
+    @_builtins.property
+    def missed(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """deliveries of resumed senders that a removal has missed, and that stay held"""
+
     def __init__(
         self,
         *,
@@ -5126,10 +5151,11 @@ class SenderList(_message.Message):
         uses: _abc.Iterable[Global___SenderUse] | None = ...,
         missing: _abc.Iterable[_builtins.str] | None = ...,
         above_limit: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        missed: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["above_limit", b"above_limit", "missing", b"missing", "stops", b"stops", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above_limit", b"above_limit", "missed", b"missed", "missing", b"missing", "stops", b"stops", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,7 +21,18 @@ const SENDER_EFFECTS = {
   resume: "The stop ends, so mail that arrives before you confirm is released too.",
 };
 
-const REMOVAL_EFFECT = `${QUEUE_ACTIONS.remove.effect} Mail that a stop or a limit holds before you confirm is included.`;
+const SENDER_MAIL_ACTIONS = {
+  remove: {
+    method: "RemoveSenderMail",
+    done: "removed",
+    included: "Mail that a stop or a limit holds before you confirm is included.",
+  },
+  release: {
+    method: "ReleaseSenderMail",
+    done: "released",
+    included: "Mail that a limit holds before you confirm is included.",
+  },
+};
 
 const FORECAST_TONES = { critical: "bad", unknown: "info", note: "good" };
 
@@ -79,17 +90,19 @@ export function changeSender(order, name) {
   });
 }
 
-/** Delete the mail that a stop or a limit holds under a name. Absent nodes learn of it, and keep theirs held. */
-export function removeSenderMail(name) {
+/** Remove or release the held mail of a sender. Absent nodes learn of a removal, and keep their mail held. */
+export function changeSenderMail(action, name) {
+  const { method, done, included } = SENDER_MAIL_ACTIONS[action];
+  const { effect, danger } = QUEUE_ACTIONS[action];
   const order = async fields => {
-    const { answers, missing } = await call("RemoveSenderMail", { name, cluster: true, ...fields });
+    const { answers, missing } = await call(method, { name, cluster: true, ...fields });
     const nodes = Object.entries(answers).map(([node, answer]) => ({ name: node, count: answer.deliveries }));
     const sum = key => Object.values(answers).reduce((total, answer) => total + answer[key], 0);
     const isShared = Object.values(answers).some(answer => answer.passed_on);
-    const fate = isShared ? "stays held, also after a resume, until you remove it again" : "is not removed";
+    const fate = isShared ? "stays held, also after a resume, until you remove it again" : `is not ${done}`;
     const content = [
       showCounts({ nodes: nodes.filter(node => node.count) }),
-      sum("still_held") > 0 && h("p", `Not removed, because of another hold: ${deliveries(sum("still_held"))}.`),
+      sum("still_held") > 0 && h("p", `Not ${done}, because of another hold: ${deliveries(sum("still_held"))}.`),
       showMissing(`Mail on these nodes is not counted. It ${fate}.`, missing),
     ];
     return { total: deliveries(sum("deliveries")), content };
@@ -97,14 +110,14 @@ export function removeSenderMail(name) {
   ask("Counting …", async () => {
     const plan = await order({ dry_run: true });
     return {
-      question: `Remove the held mail of ${name}?`,
-      content: [h("p", h("b", `That is ${plan.total} now, with all recipients. `), REMOVAL_EFFECT), plan.content],
-      verb: "Remove mail",
-      danger: true,
+      question: `${sentence(action)} the held mail of ${name}?`,
+      content: [h("p", h("b", `That is ${plan.total} now, with all recipients. `), `${effect} ${included}`), plan.content],
+      verb: `${sentence(action)} mail`,
+      danger,
       asksReason: true,
       async act(reason) {
         const change = await order({ reason });
-        return { question: `${change.total} removed`, content: change.content };
+        return { question: `${change.total} ${done}`, content: change.content };
       },
     };
   });

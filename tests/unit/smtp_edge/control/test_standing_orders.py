@@ -14,7 +14,9 @@ from smtp_edge.control.queue_transitions import OrderAction
 from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.machine.disk import DiskFault
 from smtp_edge.simulation.machine.store import SimulatedStore
+from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.long_form import for_release
+from tests.unit.smtp_edge.simulation.test_own_answers import call
 
 pytestmark = pytest.mark.slow
 SENDER = "ann@example.org"
@@ -456,6 +458,13 @@ def test_a_resume_releases_no_mail_that_a_removal_has_missed(scene, absence, off
     assert (mesh.delivered, mesh.held) == (1, 1)
     (finding,) = [finding for finding in mesh.health("c") if finding.cause is Cause.SENDER_MAIL_HELD]
     assert finding.text.startswith(f"1 held here that `sender remove` has missed: {SENDER}")
+    assert dict(call(mesh, "a", "ListSenders", pb.ListSendersRequest()).missed) == {SENDER: 1}
+    (queued,) = call(mesh, "c", "GetQueue", pb.GetQueueRequest(limit=9)).deliveries
+    (why,) = call(mesh, "c", "Why", pb.WhyRequest(queue_id=queued.queue_id)).deliveries
+    (found,) = call(mesh, "c", "Search", pb.SearchRequest(origins=[queued.queue_id])).records
+    for text in (queued.reason, why.answer, found.outcomes[0].reply):
+        assert text.endswith(f"the sender {SENDER} is resumed, but the removal of its mail has missed this")
+    assert why.next == f"nothing, until `smtpmesh sender release {SENDER}`"
 
     result = scene.order("c", lambda node: node.senders.change_mail(decision, SENDER, "sue", "", cluster=True))
     mesh.run(15)

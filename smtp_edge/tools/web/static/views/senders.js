@@ -1,9 +1,9 @@
 // Who sends the most, who is near a limit, and who is stopped.
 
 import { get } from "../api.js";
-import { changeQueue, changeSender, removeSenderMail } from "../dialogs.js";
+import { changeQueue, changeSender, changeSenderMail } from "../dialogs.js";
 import { h } from "../dom.js";
-import { number, sentence } from "../format.js";
+import { figure, number, sentence } from "../format.js";
 import { badge, button, card, detail, link, meter, moment, table, textField, usage } from "../widgets.js";
 
 export const title = "Senders";
@@ -22,7 +22,7 @@ export function show({ cluster, data }) {
       textField({}, "sender", "Hold all mail of a sender, on all nodes",
         "user, address, @domain or client IP address"),
       h("button.primary", "Stop …")),
-    data && [showStops, showAboveLimit, showTop, showSenderLimits].map(showCard => showCard(cluster, data)),
+    data && [showStops, showMissed, showAboveLimit, showTop, showSenderLimits].map(showCard => showCard(cluster, data)),
   ];
 }
 
@@ -37,21 +37,34 @@ function showSenderLimits(cluster, { uses }) {
   ], "No sender's mail counts against a limit."));
 }
 
-function showStops(cluster, { stops }) {
+const countHeld = (value, missing) => figure({ value, lacks: missing });
+
+function showStops(cluster, { stops, missing }) {
   return card("Stopped senders", "", table(stops, stop => stop.name, [
     ["Sender", stop => stop.name, "name text"],
     ["Since", stop => [moment(stop.at_unix_s), detail(`by ${stop.by}`)]],
     ["Reason", stop => stop.reason, "text"],
-    ["Held", stop => link(number(stop.held), "queue", { hold: `stop:${stop.name}` }), "number"],
+    ["Held", stop => link(countHeld(stop.held, missing), "queue", { hold: `stop:${stop.name}` }), "number"],
     !cluster.read_only && ["", stop => [showOrder({ stop: stop.name }), " ",
       showRemoval(stop.name)], "number"],
   ], "No sender is stopped."));
 }
 
-function showAboveLimit(cluster, { above_limit: held }) {
+function showMissed(cluster, { missed, missing }) {
+  const release = name =>
+    button("Release mail", () => changeSenderMail("release", name), { "aria-label": `Release mail of ${name}` });
+  const senders = Object.keys(missed);
+  return senders.length > 0 && card("Missed by a removal", "these senders are resumed", table(senders, name => name, [
+    ["Sender", name => name, "name text"],
+    ["Held", name => link(countHeld(missed[name], missing), "queue", { hold: `stop:${name}` }), "number"],
+    !cluster.read_only && ["", name => [release(name), " ", showRemoval(name)], "number"],
+  ]));
+}
+
+function showAboveLimit(cluster, { above_limit: held, missing }) {
   return Object.keys(held).length > 0 && card("Held above a limit", "", table(Object.keys(held), name => name, [
     ["Sender", name => name, "name text"],
-    ["Held", name => link(number(held[name]), "queue", { hold: `limit:${name}` }), "number"],
+    ["Held", name => link(countHeld(held[name], missing), "queue", { hold: `limit:${name}` }), "number"],
     !cluster.read_only &&
       ["", name => [showRelease(name), " ", showRemoval(name)], "number"],
   ]));
@@ -76,4 +89,5 @@ function showRelease(name) {
   return button("Release mail", release, { "aria-label": `Release mail of ${name}` });
 }
 
-const showRemoval = name => button("Remove mail", () => removeSenderMail(name), { "aria-label": `Remove mail of ${name}` });
+const showRemoval = name => button("Remove mail", () => changeSenderMail("remove", name),
+  { "aria-label": `Remove mail of ${name}` });
