@@ -62,8 +62,9 @@ def convert_missing(reasons: Mapping[str, str]) -> list[Json]:
 
 
 def parse_missing(lines: Iterable[str]) -> list[Json]:
-    """Convert the `NODE: reason` lines of a call that one node passes on to the others."""
-    return [{"name": name, "reason": reason} for name, _, reason in (line.partition(": ") for line in lines)]
+    """Convert the `NODE, NODE: reason` lines of a call that one node passes on to the others."""
+    parts = (line.partition(": ") for line in lines)
+    return [{"name": name, "reason": reason} for names, _, reason in parts for name in names.split(", ")]
 
 
 def convert_message(message: Message) -> Json:

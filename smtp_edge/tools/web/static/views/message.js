@@ -85,7 +85,8 @@ function showWait(cluster, why, { id, only, first }) {
         ["Needs", need => prose(need.need), "text"],
       ]))),
     only.length > 0 && h("footer", "The other recipients are left alone. ", link("Open it for all", "message", { id })),
-    why.deliveries_omitted > 0 && h("footer", `Not shown: ${count(why.deliveries_omitted, "more delivery", "more deliveries")}.`));
+    why.unlisted > 0 && h("footer", `Not shown: ${count(why.unlisted, "more waiting recipient")}`,
+      only.length > 0 && " of your search, whom the buttons leave alone too", "."));
 }
 
 /** Offer the content of a waiting message. It is fetched only on request, because each reading is logged. */

@@ -37,7 +37,7 @@ export function show({ query, data }) {
         ["To", message => showRecipient(message, query), "address"],
         data.keeps_subjects && ["Subject", message => message.first.subject, "text"],
         ["Status", message => [showStatus(message), detail(describeOthers(message))], "tight"],
-        ["Path", message => [describePath(message), detail(lastWords(message.lead))], "text"],
+        ["Path", message => [describePath(message), detail(describeReply(message))], "text"],
         ["Delay", message => showDelay(message.lead.delay_s), "number"],
         ["Received", message => moment(message.first.received_at), "number"],
       ], describeNothing(query, data)),
@@ -49,10 +49,19 @@ export function show({ query, data }) {
 const showDelay = seconds => (seconds ? (seconds < 90 ? latency : duration)(seconds) : "");
 
 /** Show the recipient whose fate leads. The address of an alias stays, because it is what people have written to. */
-function showRecipient({ id, first, fates, lead }, { q, to }) {
-  const isExpanded = fates.some(fate => fate.status === "expanded") && !lead.named_count;
-  const recipients = isExpanded || !lead.recipients.length ? first.recipients : lead.recipients;
+function showRecipient(message, { q, to }) {
+  const { id, first, lead } = message;
+  const recipients = showsAlias(message) || !lead.recipients.length ? first.recipients : lead.recipients;
   return envelope(id, { ...first, recipients }, { q, to });
+}
+
+const showsAlias = ({ fates, lead }) => fates.some(fate => fate.status === "expanded") && !lead.named_count;
+
+/** Return the leading reply. Beside the address of an alias, it names the target who has got it. */
+function describeReply(message) {
+  const { lead } = message;
+  const isOfTarget = showsAlias(message) && lead.status !== "expanded" && lead.recipients.length > 0;
+  return isOfTarget ? `for ${lead.recipients[0]}: ${lastWords(lead)}` : lastWords(lead);
 }
 
 export const showStatus = ({ lead }) => showOutcome(lead);
