@@ -93,6 +93,8 @@ class Journal(abc.ABC):
     """`compute_kept_s` in SQL."""
     AWAITED_KIND: ClassVar[str] = ""
     """The kind of the facts that a node should have before it sends mail."""
+    CONSEQUENCE: ClassVar[str] = "nothing is learned"
+    """What it means for the operator that the file cannot be used."""
 
     def __init__(
         self, folder: Path, wall: Callable[[], float], problems: Problems, on_fact: Callable[[Fact], None]
@@ -236,7 +238,7 @@ class Journal(abc.ABC):
                 )
             else:
                 self._problems.show(
-                    Cause.STATE_FILE, self.FILE, f"{self._path} cannot be used, so nothing is learned: {error}"
+                    Cause.STATE_FILE, self.FILE, f"{self._path} cannot be used, so {self.CONSEQUENCE}: {error}"
                 )
             raise JournalError(str(error)) from error
 

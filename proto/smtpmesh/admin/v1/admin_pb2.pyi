@@ -5026,6 +5026,7 @@ class SenderOrderResult(_message.Message):
     MISSING_FIELD_NUMBER: _builtins.int
     STILL_HELD_FIELD_NUMBER: _builtins.int
     PASSED_ON_FIELD_NUMBER: _builtins.int
+    UNSAVED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """with its prefix, such as "user:alice" """
     changed: _builtins.bool
@@ -5035,6 +5036,8 @@ class SenderOrderResult(_message.Message):
     """not released, because a stop that is still in force covers them"""
     passed_on: _builtins.bool
     """the node passes the removal on"""
+    unsaved: _builtins.bool
+    """the stop or resume is in force, but the node could not store it yet"""
     @_builtins.property
     def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"NODE: reason" for each node that has not carried out the order"""
@@ -5048,10 +5051,11 @@ class SenderOrderResult(_message.Message):
         missing: _abc.Iterable[_builtins.str] | None = ...,
         still_held: _builtins.int = ...,
         passed_on: _builtins.bool = ...,
+        unsaved: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "deliveries", b"deliveries", "missing", b"missing", "name", b"name", "passed_on", b"passed_on", "still_held", b"still_held"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "deliveries", b"deliveries", "missing", b"missing", "name", b"name", "passed_on", b"passed_on", "still_held", b"still_held", "unsaved", b"unsaved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -35,3 +35,9 @@ def test_a_stop_that_a_node_lacks_is_partly_done(fault: str, remedy: Remedy) -> 
     verdict = judge_order("stop", result, dry_run=False)
     assert (verdict.extent, verdict.remedy) == (Extent.PARTLY_DONE, remedy)
     assert "still sends" in verdict.notes[0]
+
+
+def test_a_stop_that_is_not_stored_is_partly_done() -> None:
+    verdict = judge_order("stop", pb.SenderOrderResult(name="user:eve", changed=True, unsaved=True), dry_run=False)
+    assert (verdict.extent, verdict.remedy) == (Extent.PARTLY_DONE, Remedy.NOTHING)
+    assert "a restart may forget it" in verdict.notes[0]
