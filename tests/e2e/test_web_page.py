@@ -241,6 +241,7 @@ def test_a_message_that_was_opened_for_one_recipient_changes_only_that_one(clust
     press(page, queue.get_by_role("button", name="Remove"))
     expect(page.get_by_role("dialog")).to_contain_text("Remove 1 delivery to 3 recipients?")
     page.keyboard.press("Escape")
+    expect(page.get_by_role("dialog")).to_be_hidden()
 
     find(page, "bob@busy.example")
     wait = page.get_by_role("region", name="Why it waits at mx1")

@@ -175,7 +175,7 @@ function showMenuItem(name) {
 }
 
 function focusSearch(event) {
-  if (event.key !== "/" || event.target.closest("input:not([type=checkbox]), select, dialog")) return;
+  if (event.key !== "/" || event.target.closest("input:not([type=checkbox]), select, dialog[open]")) return;
   event.preventDefault();
   document.getElementById("find").focus();
 }
