@@ -185,6 +185,9 @@ class ListNotices:
             case ("refused", author, subject, message_id):
                 text = f"The owners of the list have refused your post.\n\n  Subject:  {subject}"
                 return _Notice((author,), f"{self._of.name}: your post was refused", text, reply_to=message_id)
+            case ("full", author, subject, message_id):
+                text = f"The list has too many posts that wait for approval. Try again later.\n\n  Subject:  {subject}"
+                return _Notice((author,), f"{self._of.name}: your post was refused", text, reply_to=message_id)
             case ("disabled", member):
                 text = f"Mail to {member} bounces. The address is suspended until it joins again."
                 return _Notice(self._of.owners, f"{self._of.name}: a member cannot be reached", text)

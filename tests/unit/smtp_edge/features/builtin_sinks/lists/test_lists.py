@@ -2,6 +2,7 @@
 
 import email
 import email.policy
+import os
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
@@ -176,6 +177,26 @@ async def test_held_posts_have_a_bound(open_village: Make, monkeypatch: pytest.M
     village = await make_of(open_village)
     said = [await village.write(EVE, TALK, f"{number}") for number in range(3)]
     assert [words[:3] for words in said] == ["", "", "452"]
+
+
+@pytest.mark.parametrize("others", ["refuse", "hold"])
+@pytest.mark.parametrize("automatic", ["no", "auto-replied"])
+async def test_the_bound_on_held_posts_holds_with_a_members_envelope_sender(
+    open_village: Make, monkeypatch: pytest.MonkeyPatch, others: str, automatic: str
+) -> None:
+    monkeypatch.setattr(sink_module, "HELD_MAX", 2)
+    village = await make_of(open_village, others=others)
+    await village.join(ANN)
+    for number in range(2 + ANSWERS_MAX + 1):
+        assert not await village.write(ANN, TALK, f"{number}", From=EVE, Auto_Submitted=automatic)
+    assert village.lists.store.held_count(TALK) == len(village.take(OWNER)) == 2
+    assert len(os.listdir(village.lists.store.held_path("any").parent)) == 2
+    refusals = [one for one in village.take(EVE) if b"too many posts" in one.body]
+    assert len(refusals) == (ANSWERS_MAX if automatic == "no" else 0)
+
+    await village.write(ANN, TALK, "hello")
+    await village.write(ANN, TALK, "away", Auto_Submitted="auto-replied")
+    assert (len(village.take(ANN)), len(village.take(OWNER))) == (1, 1), "a member's own mail is not refused"
 
 
 async def test_a_held_post_is_sent_as_it_came_in_whatever_octets(open_village: Make) -> None:
