@@ -1,8 +1,9 @@
 """Tells whether a message from a file would take another route than it took at first, as without its login."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
-from router.policy import Submission
+from router.patterns import ADDRESSES, DOMAINS
+from router.policy import RouteRule, Submission
 from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings, SinkSettings
 from smtp_edge.core.queue.classify import Classifier
@@ -25,8 +26,13 @@ class ResendRoutes:
         self._listener = listener
         self._classifier = Classifier(build_table(settings), settings.node.hostname) if settings is not None else None
 
-    def find_difference(self, origin: Origin, sender: str, recipients: Sequence[str], content: bytes) -> str:
-        """Return why a message may take other hosts now, and what to do about it, or else an empty string."""
+    def find_difference(
+        self, origin: Origin, sender: str, recipients: Sequence[str], content: bytes, *, is_expanded: bool = False
+    ) -> str:
+        """Return why a message may take other hosts now, and what to do about it, or else an empty string.
+
+        With `is_expanded`, the recipients are known to be no aliases or lists.
+        """
         remedies = []
         if origin.user != self._user:
             remedies.append(f"--user {origin.user}" if origin.user else "no --user")
@@ -36,6 +42,8 @@ class ResendRoutes:
         if not set(origin.selected) <= set(now.selected):
             remedies.append("--server for the listener that took it")
         reason = self._compare_routes(origin, now, recipients) or self._compare_sinks(origin, sender)
+        if not reason and not is_expanded:
+            reason = self._compare_targets(origin, now)
         return f"{reason}; send it with {' and '.join(remedies)}" if reason and remedies else ""
 
     def _select(self, origin: Origin, content: bytes) -> tuple[str, ...]:
@@ -46,17 +54,19 @@ class ResendRoutes:
 
     def _compare_routes(self, origin: Origin, now: Submission, recipients: Sequence[str]) -> str:
         """Return the first route that would change, in words."""
-        classifier = self._classifier
-        if classifier is None:
+        if self._classifier is None:
             return "its login may have chosen its route" if origin.user != now.user else ""
-        first = Submission(origin.sender, origin.user, origin.stranger, origin.selected)
-        # A list's copy has had the list's sender, and the rules of its post too.
-        as_copy = Submission(now.sender, origin.user, origin.stranger, origin.selected)
-        for recipient in map(Recipient, recipients):
-            before = classifier.classify(recipient, 0, as_copy, first)
-            after = classifier.classify(recipient, 0, now)
-            if before is not None and after is not None and before != after:
-                return f"mail to {recipient.address} would lose the rules of the route {before.class_id}"
+        for address, class_id in _list_lost(self._classifier, origin, now, recipients):
+            return f"mail to {address} would lose the rules of the route {class_id}"
+        return ""
+
+    def _compare_targets(self, origin: Origin, now: Submission) -> str:
+        """Return the first route that the targets of an alias or list may lose, in words. They are not known here."""
+        if self._settings is None or self._classifier is None or not any(map(_may_expand, self._settings.sink)):
+            return ""
+        examples = [address for rule in self._classifier.table.rules for address in _list_examples(rule)]
+        for _, class_id in _list_lost(self._classifier, origin, now, examples):
+            return f"mail to an alias or list may lose the rules of the route {class_id}"
         return ""
 
     def _compare_sinks(self, origin: Origin, sender: str) -> str:
@@ -71,19 +81,45 @@ class ResendRoutes:
         return ""
 
 
+def _list_lost(
+    classifier: Classifier, origin: Origin, now: Submission, addresses: Sequence[str]
+) -> Iterator[tuple[str, str]]:
+    """Yield each address whose route would change, with the class that it had."""
+    first = Submission(origin.sender, origin.user, origin.stranger, origin.selected)
+    # A list's copy has had the list's sender, and the rules of its post too.
+    as_copy = Submission(now.sender, origin.user, origin.stranger, origin.selected)
+    for recipient in map(Recipient, addresses):
+        before = classifier.classify(recipient, 0, as_copy, first)
+        after = classifier.classify(recipient, 0, now)
+        if before is not None and after is not None and before != after:
+            yield recipient.address, before.class_id
+
+
+def _list_examples(rule: RouteRule) -> list[str]:
+    """Return an address for each pattern of a route's recipients, or else of its domains."""
+    patterns = list(map(ADDRESSES.parse, rule.recipients)) or [f"*@{DOMAINS.parse(item)}" for item in rule.domains]
+    return [pattern.replace("*", "any") for pattern in patterns]
+
+
 def _find_inputs(section: SinkSettings) -> tuple[bool, bool]:
     """Return whether a sink may name hosts by the login, and whether by the sender."""
     if section.use == "transport":
         return "auth" in section.rule, "mail from" in section.rule or bool(section.with_.get("sender_tables"))
-    may_route = _may_route(section)
+    may_route = _may_have(section, "route")
     return may_route, may_route
 
 
-def _may_route(section: SinkSettings) -> bool:
-    """Return True for a user's sink that has the method `route`, or that cannot be loaded here."""
+def _may_expand(section: SinkSettings) -> bool:
+    """Return True if a sink may replace recipients after the `archive` sink has recorded them."""
+    return section.use in ("aliases", "lists") or _may_have(section, "expand")
+
+
+def _may_have(section: SinkSettings, event: str) -> bool:
+    """Return True for a user's sink that has a method for the event, or that cannot be loaded here."""
     if section.use in BUILT_IN:
         return False
     try:
-        return getattr(find_class(section.use), "route", Sink.route) is not Sink.route
+        inherited = getattr(Sink, event)
+        return getattr(find_class(section.use), event, inherited) is not inherited
     except SinkError:
         return True

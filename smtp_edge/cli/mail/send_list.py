@@ -104,7 +104,9 @@ def _check_line(listed: ListedMail, routes: ResendRoutes) -> None:
     envelope, origin, content = _read_archived(listed.file)
     if foreign := listed.list_foreign(envelope.recipients):
         raise LineError(f"this message was not for {', '.join(foreign)}")
-    if origin and (difference := routes.find_difference(origin, envelope.sender, listed.recipients, content)):
+    if origin is None:
+        return
+    if difference := routes.find_difference(origin, envelope.sender, listed.recipients, content, is_expanded=True):
         raise LineError(difference)
 
 
