@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import NamedTuple
 
+from router.class_ids import split_class_id
 from router.decision import CandidateVerdict, HopKind, HopState
 from router.explain.reports import Candidate, Decision, RouteRow
 from router.hop_ids import name_hop
@@ -18,7 +19,7 @@ from router.waiting import WaitReason
 from smtp_edge.admin.responses import convert
 from smtp_edge.admin.wording import describe_backlog, describe_overflow, is_stopped
 from smtp_edge.base.monitoring.amounts import duration
-from smtp_edge.config.own_classes import EXPANSION
+from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
 from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.history_lines import (
@@ -97,6 +98,8 @@ class DeliveryContext:
     """The paths through other nodes to its named hosts."""
     provider: str = ""
     """The provider that its header demands, if it is bound to that provider's hosts."""
+    is_inherited: bool = False
+    """Whether another node has bound it, so that the tables, sinks and routes of this one do not free it."""
 
     @property
     def expander(self) -> str:
@@ -179,6 +182,9 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         reason.needs.extend(_list_needs_elsewhere(context.decision, context))
         if context.has_named_hops:
             reason.next += f"; {_describe_named(context)}"
+        if context.is_inherited and not context.provider and delivery.class_id != EVENTS_CLASS:
+            move = f"smtpmesh queue move {delivery.queue_id} --to-class {split_class_id(delivery.class_id)[0]}"
+            reason.next += f"; it keeps to the rules of its first node until `{move}` applies those of this one"
         is_in_backlog = delivery.state is DeliveryState.QUEUED or (
             context.position and context.position.stage == "waiting"
         )
