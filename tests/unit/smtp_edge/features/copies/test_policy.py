@@ -177,7 +177,7 @@ def test_a_keeper_without_transit_holds_what_it_takes_over(build) -> None:
     mesh.destroy("a")
     mesh.answer("out")
     assert (mesh.run(20).delivered, mesh.held) == (0, 5)
-    assert "5 wait because of the policy" in list_problems(mesh, "b")
+    assert "5 wait because of the rules that they carry" in list_problems(mesh, "b")
     mesh.release("b")
     assert mesh.run(20).delivered == 5
 
