@@ -107,11 +107,11 @@ function showReason({ state, cause, reason, last_reply: reply, about, attempts, 
 }
 
 /** Say when a delivery is tried. One with a `cause` waits for a host, and does not wait for its time if that returns. */
-function describeNext({ state, next_attempt_at: at, blocked, cause }) {
+function describeNext({ state, next_attempt_at: at, blocked, cause, about }) {
   if (state !== "deferred" || !at || blocked) return false;
   if (secondsUntil(at) < 1) return "due now";
   const wait = duration(secondsUntil(at));
-  return cause ? `retry when a host recovers, or in ${wait}` : `retry in ${wait}`;
+  return cause && !["recipient", "message"].includes(about) ? `retry when a host recovers, or in ${wait}` : `retry in ${wait}`;
 }
 
 /** Show a box that selects `rows`. `memory.picks` holds the ticked deliveries, so a refresh or a new page keeps them. */
