@@ -111,7 +111,7 @@ function describeNext({ state, next_attempt_at: at, blocked, cause, about }) {
   if (state !== "deferred" || !at || blocked) return false;
   if (secondsUntil(at) < 1) return "due now";
   const wait = duration(secondsUntil(at));
-  return cause && !["recipient", "message"].includes(about) ? `retry when a host recovers, or in ${wait}` : `retry in ${wait}`;
+  return cause && !["recipient", "content", "size"].includes(about) ? `retry when a host recovers, or in ${wait}` : `retry in ${wait}`;
 }
 
 /** Show a box that selects `rows`. `memory.picks` holds the ticked deliveries, so a refresh or a new page keeps them. */
