@@ -212,6 +212,7 @@ def test_send_follows_a_message_to_the_next_node(folder: Path) -> None:
         a, b = cluster.relays.values()
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
+        wait_until(lambda: "relay-b" in ask(a, "routes", "--json").stdout, 60, "the router has a link to relay-b")
         assert ask(a, "pin", "default", "relay-b", "--local").exit_code == 0
 
         def send_to(name: str) -> tuple[int, str]:
