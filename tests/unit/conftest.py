@@ -1,18 +1,23 @@
 """Settings for all unit tests."""
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
+from tests.support.servers.certificates import issue
 from tests.waiting import LIMIT_S
 
 
 @pytest.fixture(scope="package", autouse=True)
-def _no_public_authorities() -> Iterator[None]:
-    """Hide the system's file of certificate authorities. No test needs it, and each TLS context would parse it anew."""
+def _no_public_authorities(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Replace the system's file of certificate authorities, which each TLS context would parse anew, by one authority.
+
+    Without any, `check-config` would warn on some machines.
+    """
+    bundle = tmp_path_factory.mktemp("authorities") / "bundle.pem"
+    bundle.write_bytes(issue("system authority", ca=True).pem)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", os.devnull)
+        patch.setenv("SSL_CERT_FILE", str(bundle))
         yield
 
 
