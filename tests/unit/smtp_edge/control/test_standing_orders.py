@@ -16,7 +16,7 @@ from smtp_edge.simulation.machine.disk import DiskFault
 from smtp_edge.simulation.machine.store import SimulatedStore
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.long_form import for_release
-from tests.unit.smtp_edge.simulation.test_own_answers import call
+from tests.unit.smtp_edge.simulation.admin_calls import call
 
 pytestmark = pytest.mark.slow
 SENDER = "ann@example.org"

@@ -7,21 +7,24 @@ from smtp_edge.simulation import Mesh
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
-def ask(mesh: Mesh, call: str, request: object) -> Any:
+def ask(mesh: Mesh, method: str, request: object) -> Any:
     """Make an admin call at the relay `a`."""
     relay, answers = mesh.relays["a"], list[Any]()
 
     async def answer() -> None:
-        answers.append(await Calls(relay.node).answer(call, request, lambda: "ann"))
+        answers.append(await Calls(relay.node).answer(method, request, lambda: "ann"))
 
     relay.process.spawn(answer())
     assert mesh.run_until(lambda: bool(answers), 1)
     return answers[0]
 
 
-def ask_for(mesh, method, relay="a", **fields):
-    request = getattr(pb, f"{method}Request")(**fields)
+def call(mesh, relay, method, request, **_):
     return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request, lambda: "ann")))
+
+
+def ask_for(mesh, method, relay="a", **fields):
+    return call(mesh, relay, method, getattr(pb, f"{method}Request")(**fields))
 
 
 def explain_last(mesh):

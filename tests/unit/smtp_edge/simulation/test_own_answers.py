@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.connection import METHODS
 from smtp_edge.admin.client.fates import list_fates
@@ -15,16 +14,13 @@ from smtp_edge.core.queue.query import _PREFIXES, Field
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.tools.web.queries import _convert_found
 from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.unit.smtp_edge.simulation.admin_calls import call
 
 pytestmark = pytest.mark.slow
 
 REFUSALS = ("452 4.2.2 over quota", "450 4.2.1 mailbox is busy", "550 5.1.1 unknown user")
 STATES = {"waiting": "deferred", "held": "held", "delivered": "relayed", "bounced": "failed", "removed": "failed"}
 SENDER = "shop@client.test"
-
-
-def call(mesh, relay, method, request, **_):
-    return mesh._runner.run(mesh.relays[relay].call(lambda node: Calls(node).answer(method, request, lambda: "ann")))
 
 
 class Cluster:

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 
 from smtp_edge.admin import outage_words
-from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.detours import describe_detour
 from smtp_edge.admin.client.forecast import DIRECT_LACKS, ask_forecast, plan_forecast
@@ -16,13 +15,9 @@ from smtp_edge.cli.watch.what_if import show_what_if
 from smtp_edge.simulation import HostReply
 from smtp_edge.sinks.api import NextHop, Route, Sink
 from tests.unit.smtp_edge.features.notify.notified import Receiver
-from tests.unit.smtp_edge.simulation.admin_calls import ask_for
+from tests.unit.smtp_edge.simulation.admin_calls import ask_for, call
 
 pytestmark = pytest.mark.slow
-
-
-def call(mesh, node, method, request):
-    return mesh._runner.run(mesh.relays[node].call(lambda it: Calls(it).answer(method, request, lambda: "ann")))
 
 
 def forecast(mesh, node, down):
