@@ -80,6 +80,7 @@ class LoadGenerator:
         *,
         now: Callable[[], float],
         spawn: Callable[[Coroutine[object, object, None]], object],
+        filled_bytes_max: float,
     ) -> None:
         self._load = load
         self._relays = relays
@@ -88,7 +89,7 @@ class LoadGenerator:
         self._audit = audit
         self._now = now
         self._spawn = spawn
-        self._data = build_data(load.size_bytes)
+        self._data = build_data(load.size_bytes, filled_bytes_max)
         self._numbers = itertools.count()
         self._prefix = f"{load.relays[0]}-{load.domain}"
 
@@ -121,7 +122,9 @@ class LoadGenerator:
         load = self._load
         sender = load.sender or f"{name}@client.test"
         recipient = load.build_recipient(next(self._numbers))
-        message = build_message(name, sender, [recipient], self._data, load.user, stranger=load.stranger)
+        message = build_message(
+            name, sender, [recipient], self._data, load.user, stranger=load.stranger, size_bytes=load.size_bytes
+        )
         await submit(message, self._relays, self._ledger, self._audit, self._now())
 
 

@@ -5,6 +5,7 @@ The machine's disk and its wall clock survive when the process is killed and sta
 
 import asyncio
 import dataclasses
+import os
 import random
 import shutil
 from collections import deque
@@ -54,9 +55,10 @@ from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.machine.store import SimulatedStore
 from smtp_edge.simulation.recording import Recorder
 from smtp_edge.simulation.smtp.client import BUSY
-from smtp_edge.simulation.smtp.message import Parcel
+from smtp_edge.simulation.smtp.message import Parcel, read_until_hole
 from smtp_edge.simulation.smtp.server import ModelledServer
 from smtp_edge.simulation.topology import MeshError, RelayPlan
+from smtp_edge.simulation.traffic import Passage
 from smtp_edge.simulation.world import Environment, build_world
 
 WALL_AT = datetime(2026, 1, 1, tzinfo=UTC)
@@ -90,6 +92,7 @@ class SimulatedRelay:
         self.machine = plan.machine
         self.worker = plan.worker
         self._environment = environment
+        self.traffic = environment.traffic
         self._rng = rng
         self.settings = plan.settings
         """The configuration that the next process starts with."""
@@ -383,7 +386,7 @@ class SimulatedRelay:
         client = Client("192.0.2.1", helo=peer[:8], protocol="ESMTPS", peer_id=peer)
         data = job.data
         if data.path is not None:  # the spool file belongs to the sender
-            data = dataclasses.replace(data, inline=data.path.read_bytes(), path=None)
+            data = dataclasses.replace(data, inline=read_until_hole(data.path), path=None)
         return await self.accept(ReceivedMessage(client, job.envelope, data, job.transfer))
 
     # -- state ---------------------------------------------------------------------------------------------------------
@@ -423,6 +426,11 @@ class SimulatedRelay:
             self._table = build_table(self.settings)
             self._table_settings = self.settings
         return self._table
+
+    def find_passage(self, there: str) -> Passage:
+        """Return the lines that this relay's calls to another one have to pass."""
+        link = self._environment.topology.link(self.name, there)
+        return Passage((*link.lines, link.copies_line))
 
     def edge_state(self, hop: str) -> HopState | None:
         """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""
@@ -485,12 +493,15 @@ class PeerListener(ModelledServer):
 
 async def _receive(message: ReceivedMessage, node: Node) -> Reply:
     """Hand a message to the acceptor as a session does, which writes very large mail to a spool file as it arrives."""
-    if message.data.size_bytes > max(KEPT_BYTES_MAX, node.settings.queue.inline_bytes_max):
+    size_bytes = message.data.size_bytes
+    if size_bytes > max(KEPT_BYTES_MAX, node.settings.queue.inline_bytes_max):
         try:
             data = await write_whole(node.settings.node.data_dir / "queue", message.data)
         except StoreError:
             return BUSY
-        message = dataclasses.replace(message, data=data)
+        assert data.path is not None
+        os.truncate(data.path, size_bytes)  # this adds the hole, if the message has one
+        message = dataclasses.replace(message, data=dataclasses.replace(data, size_bytes=size_bytes))
     return await node.acceptor.accept(message)
 
 

@@ -56,6 +56,8 @@ class HostSection(Section):
     name: Name
     capacity_mps: Rate = math.inf
     """The messages a second that the simulated smart host accepts."""
+    connection_bandwidth_mbps: Rate = math.inf
+    """The megabits a second that the host reads on each connection."""
     error_rate: Share = 0.0
     tags: Tags = ()
     size_bytes_max: Annotated[int, Meta(ge=0)] = 0
@@ -99,6 +101,7 @@ class MxSection(Section):
     name: Name
     domains: tuple[str, ...] = ("*",)
     capacity_mps: Rate = math.inf
+    connection_bandwidth_mbps: Rate = math.inf
     reply_delay_s: Seconds = 0.0
     replies: tuple[ReplySection, ...] = ()
     limits: tuple[str, ...] = ()
@@ -159,9 +162,20 @@ class WaySection(Section):
     from_: Name = field(name="from")
     to: Name
     capacity_mps: Rate = math.inf
+    bandwidth_mbps: Rate = math.inf
+    """The megabits a second that the messages and second copies on the link share."""
     latency_s: Seconds = 0.002
     loss: Share = 0.0
     lost_replies: Share = 0.0
+
+
+class UplinkSection(Section):
+    """[[uplink]]: a line that the links from some relays share. The keys are the arguments of `Mesh.uplink`."""
+
+    relays: tuple[Name, ...]
+    bandwidth_mbps: Rate
+    to: tuple[Name, ...] = ()
+    """The next hops that lie behind the line. Without this key, these are all hosts and all other relays."""
 
 
 class LoadSection(Section):
@@ -176,7 +190,7 @@ class LoadSection(Section):
     """The recipient of all messages, instead of an address at `domain`."""
     since: Seconds = 0.0
     until: Seconds = math.inf
-    size_bytes: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
+    size_bytes: Annotated[int, Meta(ge=0, le=1_000_000_000)] = 0
     """The size of each message; 0 means a short one."""
     fallback: tuple[Name, ...] = ()
     """Relays that the clients try next when one is dead or answers 4yz."""
@@ -208,6 +222,7 @@ class MeshFile(Section):
     cluster: ClusterSection | None = None
     route: tuple[RouteSection, ...] = ()
     way: tuple[WaySection, ...] = ()
+    uplink: tuple[UplinkSection, ...] = ()
     load: tuple[LoadSection, ...] = ()
     canary: CanarySection | None = None
 
@@ -357,6 +372,8 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
         mesh.canary(**asdict(topology.canary))
     for way in map(asdict, topology.way):
         mesh.way(way.pop("from_"), way.pop("to"), **way)
+    for uplink in topology.uplink:
+        mesh.uplink(**asdict(uplink))
     for load in topology.load:
         mesh.load(**asdict(load))
 

@@ -1,6 +1,6 @@
 """Holds the relays, smart hosts and links that a test has declared for a simulation, and checks their names."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeId
@@ -16,6 +16,7 @@ from smtp_edge.simulation.gossip.cheap_identity import node_id_of
 from smtp_edge.simulation.smtp.host import ModelledHost
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer
+from smtp_edge.simulation.traffic import Line
 
 UNLIMITED_MMPS = 10**9
 """The capacity, in thousandths of a message a second, that stands for no limit in a maximum flow."""
@@ -179,6 +180,18 @@ class Topology:
         if self.workers:
             here, there = (self.relays[name].machine if name in self.relays else name for name in (here, there))
         return self._links.get((here, there)) or self._links.setdefault((here, there), ModelledLink())
+
+    def add_uplink(self, line: Line, relays: Sequence[str], to: Sequence[str]) -> None:
+        """Let the links from some relays share a line: those to the hops `to`, or else all that leave the group."""
+        heads = list(map(self.check_name, to)) or [name for name in self.list_hops() if name not in relays]
+        links = [self.link(self.check_relay(here), there) for here in relays for there in heads]
+        for link in links:
+            if line not in link.uplinks:  # workers share their machine's links
+                link.uplinks += (line,)
+
+    def list_hops(self) -> list[str]:
+        """Return the names of all hosts and machines."""
+        return [*self.hosts, *dict.fromkeys(relay.machine for relay in self.relays.values())]
 
     def link_to(self, here: str, hop_id: str) -> ModelledLink:
         """Return the link from a relay to the next hop with this id."""

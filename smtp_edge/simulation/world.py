@@ -29,6 +29,7 @@ from smtp_edge.simulation.machine.store import SimulatedCopiedStore, SimulatedSt
 from smtp_edge.simulation.recording import Recorder
 from smtp_edge.simulation.smtp.client import AttemptWatcher, ModelledClient
 from smtp_edge.simulation.topology import Topology
+from smtp_edge.simulation.traffic import Traffic
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
@@ -44,6 +45,7 @@ class Environment:
 
     clock: WorldClock
     topology: Topology
+    traffic: Traffic
     watcher: AttemptWatcher
     strategy: Strategy | None
     router: RouterSettings | None
@@ -92,7 +94,13 @@ def build_world(machine: Machine, environment: Environment, rng: random.Random, 
         outbound = Outbound(settings, **arguments)
         find_link = partial(topology.link_to, machine.name)
         client = ModelledClient(
-            settings, machine.node_id, topology.find_server, find_link, derive_rng(), environment.watcher
+            settings,
+            machine.node_id,
+            topology.find_server,
+            find_link,
+            derive_rng(),
+            environment.watcher,
+            machine.traffic,
         )
         outbound.client = cast(Any, client)
         return outbound

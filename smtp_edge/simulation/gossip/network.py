@@ -6,7 +6,6 @@ doubles each time (RFC 6298, with Linux's minimum of 200 ms), and later data wai
 the network is cut arrives after the cut has ended.
 """
 
-import math
 import random
 from collections.abc import Iterable
 from itertools import product
@@ -26,9 +25,6 @@ class Network:
         self._rng = rng
         self._bounds = delay_s
         self.loss = loss
-        self.bytes_per_s = math.inf
-        """The bandwidth from each node to each other one. Only the calls for second copies and counts use it up."""
-        self._busy_until: dict[tuple[NodeId, NodeId], float] = {}
         self._salt = rng.getrandbits(32)
         self._cut: dict[tuple[NodeId, NodeId], int] = {}
         self._closed: set[tuple[NodeId, NodeId]] = set()
@@ -50,14 +46,6 @@ class Network:
             flight_s += timeout_s
             timeout_s = min(RTO_MAX_S, timeout_s * 2)
         return flight_s
-
-    def transmit(self, here: NodeId, there: NodeId, size_bytes: int, now: float) -> float:
-        """Put data on the link behind what it still carries, and return the time at which the last byte leaves."""
-        if not size_bytes:
-            return now
-        began = max(now, self._busy_until.get((here, there), now))
-        self._busy_until[here, there] = began + size_bytes / self.bytes_per_s
-        return self._busy_until[here, there]
 
     def block(self, here: NodeId, there: NodeId) -> None:
         """Drop all packets from `here` to `there`."""

@@ -22,6 +22,7 @@ from smtp_edge.config.workers import Worker
 from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, Network
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.machine.process import Process
+from smtp_edge.simulation.traffic import Passage, Traffic, Upload
 
 RECONNECT_S = 1.0
 """The pause after which gRPC connects again when a connection was refused."""
@@ -41,7 +42,9 @@ class Machine(Protocol):
     firewalled: set[NodeId]
     listener: Listener | None
     channels: dict[Channel, None]
+    traffic: Traffic
 
+    def find_passage(self, there: str) -> Passage: ...
     def wall(self) -> datetime: ...
     def distort(self, link: LinkState) -> LinkState: ...
 
@@ -91,10 +94,29 @@ class _Wire:
         self._there = there
         self._packets: deque[_Packet] = deque()
         self._busy = False
+        self._unsent: deque[Upload] = deque()
+        """The data that waits for the line. Only the first one moves."""
 
     def send(self, arrive: Callable[[], None], size_bytes: int = 0) -> None:
-        link = self._here.node_id, self._there.node_id
-        at = self._network.transmit(*link, size_bytes, self._world.time()) + self._network.flight_s(*link)
+        passage = self._here.find_passage(self._there.name)
+        if not (self._unsent or (size_bytes and passage.is_limited)):
+            self._launch(arrive)
+            return
+        self._unsent.append(Upload(size_bytes, passage, partial(self._send_next, arrive)))
+        if len(self._unsent) == 1:
+            self._here.traffic.start(self._unsent[0])
+
+    def _send_next(self, arrive: Callable[[], None]) -> None:
+        """Let the data travel that has passed the line, and begin with what has waited behind it."""
+        if not self._unsent:  # the machine has lost power
+            return
+        self._unsent.popleft()
+        self._launch(arrive)
+        if self._unsent:
+            self._here.traffic.start(self._unsent[0])
+
+    def _launch(self, arrive: Callable[[], None]) -> None:
+        at = self._world.time() + self._network.flight_s(self._here.node_id, self._there.node_id)
         self._packets.append(_Packet(at, arrive))
         if not self._busy:
             self._busy = True
@@ -104,6 +126,8 @@ class _Wire:
         """Drop the packets that a machine had not sent when it lost power."""
         if self._here.silent:
             self._packets.clear()
+            while self._unsent:
+                self._here.traffic.abort(self._unsent.pop())
 
     def _deliver(self, tries: int) -> None:
         """Deliver the packets that are due, or retransmit later while nothing passes. `tries` counts the failures."""

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import permutations
 from typing import Literal, NamedTuple, Self
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from router.settings import RouterSettings
 from smtp_edge.config.settings import (
     QueueSettings,
 )
+from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.core.send.attempt import DeliveryJob
 from smtp_edge.features.canary.post import CANARY_ID
 from smtp_edge.simulation.clients import DOMAIN, ClientLoad, LoadGenerator, Rate, submit
@@ -38,6 +40,7 @@ from smtp_edge.simulation.smtp.late_bounces import LateBounces, Post
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
 from smtp_edge.simulation.smtp.onward import Accept, Onward
 from smtp_edge.simulation.topology import MeshError, check_number
+from smtp_edge.simulation.traffic import Line, Traffic
 from smtp_edge.simulation.world import Environment, Strategy
 
 WARM_UP_S = 3.0
@@ -97,7 +100,8 @@ class RunningMesh(MeshDeclarations):
         logarithm. With `records`, each relay keeps the calls and answers of its engine (`SimulatedRelay.recordings`).
         `sample_s` is the time between two `samples`; 0 takes none. With `logs`, relays log as structlog is configured.
         `commit_s` is the time that a relay's disk needs for a commit. With `delivery_events`, relays have `[events]`.
-        `bandwidth_mbps` is the megabits a second with which one relay can send second copies to another.
+        `bandwidth_mbps` is the megabits a second with which one relay can send second copies to another. For lines
+        that carry mail too, see `way` and `uplink`.
         """
         if not bandwidth_mbps > 0:
             raise MeshError("bandwidth_mbps must be above 0")
@@ -127,7 +131,7 @@ class RunningMesh(MeshDeclarations):
         self._rng = random.Random(seed)
         self._strategy = strategy
         self._network = Network(random.Random(seed), delay_s=gossip_delay_s)
-        self._network.bytes_per_s = bandwidth_mbps * 1e6 / 8
+        self._copies_mbps = bandwidth_mbps
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
         self._onward = Onward(random.Random(f"onward {seed}"), self._runner.spawn, self._list_canary_mx)
@@ -148,6 +152,7 @@ class RunningMesh(MeshDeclarations):
         there: str,
         *,
         capacity_mps: float = float("inf"),
+        bandwidth_mbps: float = math.inf,
         latency_s: float = 0.002,
         loss: float = 0.0,
         lost_replies: float = 0.0,
@@ -155,20 +160,33 @@ class RunningMesh(MeshDeclarations):
         """Describe the link from a relay to a next hop.
 
         `latency_s` is for one direction. `loss` and `lost_replies` are the shares of connections that break before and
-        after the final dot.
+        after the final dot. The messages and second copies that are on the link share `bandwidth_mbps` equally.
         """
         ends = f"of the link from {here} to {there}"
         check_number(capacity_mps, f"capacity_mps {ends}", above=True)
+        check_number(bandwidth_mbps, f"bandwidth_mbps {ends}", above=True)
         check_number(latency_s, f"latency_s {ends}", high=60)
         check_number(loss, f"loss {ends}", high=1)
         check_number(lost_replies, f"lost_replies {ends}", high=1)
         self._check_when_built(lambda: self._topology.check_link(here, there))
         link = self._topology.link(here, there)
         link.capacity_mps = capacity_mps
+        link.line.bandwidth_mbps = bandwidth_mbps
         link.latency_s = latency_s
         link.loss = loss
         link.lost_replies = lost_replies
         self._bound = None
+
+    def uplink(self, relays: Sequence[str], bandwidth_mbps: float, *, to: Sequence[str] = ()) -> None:
+        """Let the links from one or more relays share a line, in addition to their own.
+
+        It carries what they send to the next hops in `to`, or else all that they do not send to each other.
+        """
+        names = as_names(relays)
+        if not names:
+            raise MeshError("an uplink needs a relay")
+        check_number(bandwidth_mbps, f"bandwidth_mbps of the uplink of {', '.join(names)}", above=True)
+        self._check_when_built(partial(self._topology.add_uplink, Line(bandwidth_mbps), names, as_names(to)))
 
     def load(
         self,
@@ -229,7 +247,8 @@ class RunningMesh(MeshDeclarations):
         def act() -> None:
             self.ledger.offered += 1
             name = f"{relay}-{self.ledger.offered}"
-            message = build_message(name, sender or f"{name}@client.test", to, build_data(size_bytes), user)
+            data = build_data(size_bytes, self._find_filled_bytes_max())
+            message = build_message(name, sender or f"{name}@client.test", to, data, user, size_bytes=size_bytes)
             workers = [self._list_workers(each) for each in relays]
             self._runner.spawn(submit(message, workers, self.ledger, self._audit, self.now))
 
@@ -293,7 +312,7 @@ class RunningMesh(MeshDeclarations):
         """Return the most messages a second that the mesh could carry now.
 
         This is the maximum flow over all working links, from the relays that clients use to the exits of their mail,
-        within the policies of the routes.
+        within the policies of the routes. It ignores bandwidths.
         """
         draining = {name for name, relay in self.relays.items() if relay.draining}
         avoided = {
@@ -319,6 +338,13 @@ class RunningMesh(MeshDeclarations):
                 raise MeshError(
                     f"mail to {load.domain} leaves by {wanted or 'no host'}, which no relay has for an exit"
                 )
+
+    def _find_filled_bytes_max(self) -> float:
+        """Return the size above which mail data can be a hole in a spool file. Second copies read every byte."""
+        queues = [plan.settings.queue for plan in self._topology.relays.values()]
+        if any(queue.may_copy for queue in queues):
+            return math.inf
+        return max(KEPT_BYTES_MAX, *(queue.inline_bytes_max for queue in queues))
 
     def _list_node_ids(self, relay: str) -> list[NodeId]:
         return [self._topology.relays[name].node_id for name in self._topology.expand(relay)]
@@ -365,6 +391,9 @@ class RunningMesh(MeshDeclarations):
         plans = self._topology.relays.values()
         for one, other in self._separated:
             self._network.separate(self._list_node_ids(one), self._list_node_ids(other))
+        if self._copies_mbps < math.inf:
+            for here, there in permutations(self._topology.relays, 2):
+                self._topology.link(here, there).copies_line.bandwidth_mbps = self._copies_mbps
         world = GossipWorld.converged(
             len(plans),
             infos=[NodeInfo(plan.name, plan.address, plan.address, zone=plan.settings.node.zone) for plan in plans],
@@ -376,6 +405,7 @@ class RunningMesh(MeshDeclarations):
         environment = Environment(
             self._clock,
             self._topology,
+            Traffic(self._runner.loop),
             self._audit,
             self._strategy,
             self._router,
@@ -418,7 +448,14 @@ class RunningMesh(MeshDeclarations):
         relays = [self._list_workers(name) for name in load.relays]
         rng = random.Random(self._rng.getrandbits(64))
         clients = LoadGenerator(
-            load, relays, self.ledger, self._audit, rng, now=lambda: self.now, spawn=self._runner.spawn
+            load,
+            relays,
+            self.ledger,
+            self._audit,
+            rng,
+            now=lambda: self.now,
+            spawn=self._runner.spawn,
+            filled_bytes_max=self._find_filled_bytes_max(),
         )
         self._clients.append(self._runner.spawn(clients.run()))
 

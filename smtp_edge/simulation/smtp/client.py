@@ -10,7 +10,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
@@ -32,6 +32,7 @@ from smtp_edge.simulation.smtp.hang import ENVELOPE, OPENING, Hang
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
 from smtp_edge.simulation.smtp.waits import Register, Waits
+from smtp_edge.simulation.traffic import CongestionWindow, Passage, Traffic, Upload
 
 ROUND_TRIPS = 2
 """The network round trips that a pipelined SMTP transaction takes, including the reply to the final dot."""
@@ -70,6 +71,7 @@ class _Session:
     """The number of messages that the server has accepted in this session."""
     idle_since: float | None = None
     """When the last transaction ended, or None if there has been none."""
+    window: CongestionWindow = field(default_factory=CongestionWindow)
 
 
 class ModelledClient:
@@ -83,6 +85,7 @@ class ModelledClient:
         find_link: Callable[[str], ModelledLink],
         rng: random.Random,
         watcher: AttemptWatcher,
+        traffic: Traffic,
     ) -> None:
         self._node_id = node_id
         self._find_server = find_server
@@ -93,6 +96,7 @@ class ModelledClient:
         self._left_sessions = LeftSessions()
         self._used_sessions = UsedSessions()
         self._watcher = watcher
+        self._traffic = traffic
         self._dots_sent = 0
         self._verdicts: Register = {}
         """The transactions that wait for a slow reply to their final dot."""
@@ -309,7 +313,7 @@ class ModelledClient:
                 return _read_reply(server.hop, refusal, command, answers.rcpt if command == "RCPT" else everybody)
             job = _without_refused(job, answers.rcpt)
         envelope_s = loop.time() - began + 2 * link.latency_s
-        failure = await self._send_data(server, link, job, waits)
+        failure = await self._send_data(server, link, job, waits, session)
         if failure is not None:
             return failure
         if not job.is_own():
@@ -402,14 +406,24 @@ class ModelledClient:
         return reply
 
     async def _send_data(
-        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits
+        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits, session: _Session
     ) -> AttemptResult | None:
         """Send everything up to the final dot. Returns None on success, and otherwise the result of the attempt."""
         loop = asyncio.get_running_loop()
+        if session.idle_since is not None:
+            session.window.rest(loop.time() - session.idle_since, 2 * link.latency_s)
+        size_bytes = len(job.prefix) + job.data.size_bytes
+        passage = Passage(link.lines, server.connection_bandwidth_mbps)
+        round_trips = ROUND_TRIPS
+        if passage.is_limited or size_bytes > session.window.size_bytes:
+            failure = await self._await_go_ahead(server, link, waits)
+            if failure := failure or await self._upload(server, link, size_bytes, passage, waits, session):
+                return failure
+            round_trips -= 1
         began = loop.time()
         waits.begin(_name_verdict(server))  # a real client feels the queue of a busy server after its final dot
         sent: asyncio.Future[bool] = loop.create_future()
-        duration_s = _reserve_capacity(server, link, began) + link.latency_s * (2 * ROUND_TRIPS - 1)
+        duration_s = _reserve_capacity(server, link, began) + link.latency_s * (2 * round_trips - 1)
         generation = server.generation
         timer = loop.call_later(duration_s, finish, sent, True)
         server.transactions[sent] = None
@@ -426,15 +440,71 @@ class ModelledClient:
             server.transactions.pop(sent, None)
         if not alive:
             return AttemptResult(OutcomeKind.DISCONNECTED, reason="DATA: connection reset")
+        if failure := await self._await_open_link(server, link, waits, began):
+            return failure
+        if self._rng.random() < server.error_rate:
+            return _read_reply(server.hop, BUSY, "MAIL", (BUSY,) * len(job.envelope.recipients))
+        if self._rng.random() < link.loss:
+            return AttemptResult(OutcomeKind.DISCONNECTED, reason="DATA: connection reset")
+        return None
+
+    async def _await_open_link(
+        self, server: ModelledServer, link: ModelledLink, waits: Waits, began: float
+    ) -> AttemptResult | None:
+        """Wait before the final dot while packets are dropped. Returns the result if that ends the attempt."""
         until = began + self._queue.attempt_timeout_s
         while link.closed or server.silent:
             waits.begin(Step.MAIL)
             if not await self._stall(server, link, until, self._stalled[server.hop.id], waits):
                 return _build_unanswered(waits, Step.DATA, until)
-        if self._rng.random() < server.error_rate:
-            return _read_reply(server.hop, BUSY, "MAIL", (BUSY,) * len(job.envelope.recipients))
-        if self._rng.random() < link.loss:
-            return AttemptResult(OutcomeKind.DISCONNECTED, reason="DATA: connection reset")
+        return None
+
+    async def _await_go_ahead(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
+        """Wait for the round trip of the envelope. Returns the result if that ends the attempt."""
+        began = asyncio.get_running_loop().time()
+        waits.begin(Step.MAIL)
+        if not await waits.wait(began + 2 * link.latency_s, True, (server.transactions,)):
+            return waits.build_failure(OutcomeKind.DISCONNECTED, "MAIL: connection reset")
+        return await self._await_open_link(server, link, waits, began)
+
+    async def _upload(
+        self,
+        server: ModelledServer,
+        link: ModelledLink,
+        size_bytes: int,
+        passage: Passage,
+        waits: Waits,
+        session: _Session,
+    ) -> AttemptResult | None:
+        """Wait until the mail data has passed the lines. Returns the result if the attempt ends before that."""
+        loop = asyncio.get_running_loop()
+        passing: Register = {}
+
+        def wake() -> None:
+            for waiting in list(passing):
+                finish(waiting, True)
+
+        upload = Upload(
+            size_bytes,
+            passage,
+            wake,
+            window=session.window,
+            round_trip_s=2 * link.latency_s,
+            is_cut=lambda: link.closed or server.silent,
+        )
+        waits.begin(Step.MAIL_DATA)
+        waits.upload = upload
+        self._traffic.start(upload)
+        try:
+            while not upload.is_done:
+                until = upload.moved_at + self._queue.attempt_timeout_s
+                registers = (passing, server.transactions, self._stalled[server.hop.id])
+                is_stuck = loop.time() >= until
+                if is_stuck or link.refuses or not await waits.wait(until, True, registers):
+                    return _build_unanswered(waits, Step.MAIL_DATA, until)
+        finally:
+            self._traffic.abort(upload)
+            waits.upload = None
         return None
 
     def _arrive_late(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, generation: int) -> None:

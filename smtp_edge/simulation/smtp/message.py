@@ -1,10 +1,17 @@
 """Builds the messages of a simulation, and reads the unique name by which each one is tracked.
 
 The name travels as the envelope id (ENVID, RFC 3461), which a relay also repeats in the bounce if the message fails.
+
+Of a very large message, only the beginning may exist. The rest is a hole in its spool file, which costs neither memory
+nor time.
 """
 
+import math
+import os
 import re
 from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
 from typing import NamedTuple
 
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
@@ -13,6 +20,9 @@ HEADER = b"Subject: simulated\r\n\r\n"
 _ORIGINAL_ID = re.compile(rb"^Original-Envelope-Id: ([^\r]*)", re.MULTILINE)
 _FAILED = re.compile(rb"^Final-Recipient: rfc822; ?([^\r]*)\r\nAction: failed\r\nStatus: ([0-9.]+)", re.MULTILINE)
 LINE_BYTES = 80
+BLOCK_LINES = 200
+"""Mail data is put together from blocks of so many lines, which are kept."""
+BLOCK_BYTES = BLOCK_LINES * LINE_BYTES
 
 
 class Parcel(NamedTuple):
@@ -29,27 +39,54 @@ class Parcel(NamedTuple):
 
 
 def build_message(
-    name: str, sender: str, recipients: Sequence[str], data: bytes, user: str = "", *, stranger: bool = False
+    name: str,
+    sender: str,
+    recipients: Sequence[str],
+    data: bytes,
+    user: str = "",
+    *,
+    stranger: bool = False,
+    size_bytes: int = 0,
 ) -> ReceivedMessage:
-    """Return a message as a client submits it."""
+    """Return a message as a client submits it. A hole follows `data` up to `size_bytes`."""
     return ReceivedMessage(
         Client("192.0.2.9", helo="client.test", protocol="ESMTP", user=user, listener="smtp"),
         Envelope(sender, tuple(map(Recipient, recipients)), envid=name),
-        MailData(len(data), inline=data, header=HEADER),
+        MailData(max(size_bytes, len(data)), inline=data, header=HEADER),
         stranger=stranger,
     )
 
 
-def build_data(size_bytes: int) -> bytes:
-    """Return mail data of about this size, or a short text for 0. Its lines differ, so that their order matters."""
+def build_data(size_bytes: int, filled_bytes_max: float = math.inf) -> bytes:
+    """Return mail data of about this size, or a short text for 0. Its lines differ, so that their order matters.
+
+    Above `filled_bytes_max`, only the header is returned.
+    """
+    if size_bytes > filled_bytes_max:
+        return HEADER
     length = max(4, size_bytes - len(HEADER) - 2)
-    lines = (b"%0*d\r\n" % (LINE_BYTES - 2, number) for number in range(length // LINE_BYTES))
-    return HEADER + b"".join(lines) + b"x" * (length % LINE_BYTES) + b"\r\n"
+    blocks = map(_build_block, range(length // BLOCK_BYTES + 1))
+    lines = b"".join(blocks)[: length - length % LINE_BYTES]
+    return HEADER + lines + b"x" * (length % LINE_BYTES) + b"\r\n"
+
+
+@lru_cache(maxsize=128)
+def _build_block(index: int) -> bytes:
+    numbers = range(index * BLOCK_LINES, (index + 1) * BLOCK_LINES)
+    return b"".join(b"%0*d\r\n" % (LINE_BYTES - 2, number) for number in numbers)
+
+
+def read_until_hole(path: Path) -> bytes:
+    """Return the content of a spool file, without a hole at its end."""
+    with path.open("rb") as file:
+        filled_bytes = os.lseek(file.fileno(), 0, os.SEEK_HOLE)
+        os.lseek(file.fileno(), 0, os.SEEK_SET)
+        return file.read(filled_bytes).rstrip(b"\0")
 
 
 def read_content(data: MailData) -> bytes:
     """Return mail data from memory or from its spool file, or no bytes if that file is gone."""
-    return data.path.read_bytes() if data.path is not None and data.path.exists() else data.inline or b""
+    return read_until_hole(data.path) if data.path is not None and data.path.exists() else data.inline or b""
 
 
 def read_name(envelope: Envelope, data: MailData) -> str:

@@ -12,6 +12,7 @@ from smtp_edge.core.send.transaction.result import choose_worst, find_closing
 from smtp_edge.envelope import Envelope
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.hang import Hang
+from smtp_edge.simulation.traffic import Line
 from smtp_edge.testing.faults import HangStage
 
 REPLY_SPREAD = 0.45
@@ -51,6 +52,8 @@ class ModelledServer:
     hop: Hop
     capacity_mps: float = float("inf")
     """The messages a second that the server accepts from all clients together."""
+    connection_bandwidth_mbps: float = float("inf")
+    """The megabits a second that the server reads on each connection."""
     error_rate: float = 0.0
     """The share of transactions in which MAIL gets 451."""
     speed: float = 1.0
@@ -129,6 +132,12 @@ class ModelledLink:
     latency_s: float = 0.002
     """The latency of one direction."""
     capacity_mps: float = float("inf")
+    line: Line = field(default_factory=Line)
+    """The line that only this link uses, for mail and second copies."""
+    uplinks: tuple[Line, ...] = ()
+    """The lines that it shares with other links."""
+    copies_line: Line = field(default_factory=Line)
+    """A further line for the calls between relays, which mail does not use."""
     speed: float = 1.0
     """The factor by which the link's capacity is currently multiplied; below 1 while it is degraded."""
     loss: float = 0.0
@@ -148,6 +157,11 @@ class ModelledLink:
     """The number of messages that the next hop has accepted."""
     stalled: dict[asyncio.Future[bool], None] = field(default_factory=dict)
     """The transactions that wait for a block or a silence to end. The result True resumes one, and False ends it."""
+
+    @property
+    def lines(self) -> tuple[Line, ...]:
+        """The lines that mail has to pass."""
+        return self.line, *self.uplinks
 
     @property
     def closed(self) -> bool:

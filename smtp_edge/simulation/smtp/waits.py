@@ -14,6 +14,7 @@ from smtp_edge.core.send.patience import OPENING_STEPS, Patience
 from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
 from smtp_edge.simulation.smtp.hang import Hang
 from smtp_edge.simulation.smtp.server import ModelledServer, finish
+from smtp_edge.simulation.traffic import Upload
 
 Register = dict[asyncio.Future[bool], None]
 """An ordered set of waits that something can end. With the result True a session goes on, and with False it ends."""
@@ -45,6 +46,8 @@ class Waits:
         """True while a connection from the pool has answered nothing."""
         self.is_stale = False
         """True if such a connection was given up, so that a new one is to be tried."""
+        self.upload: Upload | None = None
+        """The mail data while it is on its way, unless that takes no time. A server that reads it is not silent."""
         self._watch: SilenceWatch | None = None
         if patience is not None and job is not None:
             self._watch = SilenceWatch(patience, job, self._since + UNWATCHED_S)
@@ -145,7 +148,8 @@ class Waits:
 
     def _check(self, watch: SilenceWatch) -> None:
         self._timer = self._loop.call_later(TICK_S, self._check, watch)
-        left = watch.check(self._step, self._since, self._loop.time())
+        silent_since = self._since if self.upload is None else self.upload.moved_at
+        left = watch.check(self._step, silent_since, self._loop.time())
         is_stale = self.may_be_stale and watch.has_reported
         if left is None and not is_stale:
             return
