@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.bench.benchmarks.direct import Figures, have_equal_curves
 from tests.bench.lab.relays import slow_clock
 from tests.bench.lab.relays.internet import Handshake, read_server_hello
 from tests.bench.lab.relays.process import write_pem
@@ -83,3 +84,13 @@ def take_turns(*sides: ssl.SSLObject) -> None:
     for side in sides:
         with contextlib.suppress(ssl.SSLWantReadError):
             side.read()
+
+
+@pytest.mark.parametrize(("curve", "is_fair"), [("X25519", True), ("secp384r1", False)])
+def test_a_comparison_is_fair_only_with_the_same_curve(curve: str, is_fair: bool) -> None:
+    runs = {
+        ("usual", "smtpmesh"): [Figures(1, 1, Counter(["X25519"]))],
+        ("usual", "Postfix"): [Figures(1, 1, Counter([curve]))],
+        ("new", "Postfix"): [Figures(1, 1, Counter())],
+    }
+    assert have_equal_curves(runs) is is_fair

@@ -1,13 +1,14 @@
 """Measures direct delivery beside Postfix, and what it costs as a node grows old.
 
-    python3 deploy/run.py bench direct [--cases usual,new,distant] [--messages 20000] [--rounds 3] [--workers 1,2]
+    python3 deploy/run.py bench direct [--cases usual,any,new] [--messages 20000] [--rounds 3] [--workers 1,2]
     python3 deploy/run.py bench direct --mode parts [--cases usual] [--messages 20000] [--rounds 3]
     python3 deploy/run.py bench direct --mode counts [--cases new] [--release COMMIT]
     python3 deploy/run.py bench direct --mode age [--messages 20000] [--rest 600]
-    python3 deploy/run.py bench direct --mode soak [--minutes 20] [--rate 40]
+    python3 deploy/run.py bench direct --mode soak [--minutes 20] [--rate 40] [--cases new]
 
     case     the mail                                                          the MX hosts
     usual    goes to a long tail of domains, 60 % of it at four operators      offer STARTTLS, 20 to 150 ms away
+    any      as `usual`, but both relays keep their default of IPv4 and IPv6   as `usual`
     new      goes to a new domain with every message, which is the worst case  answer at once, without TLS
     distant  goes to a new domain with every message                           offer STARTTLS, 20 to 150 ms away
 
@@ -15,22 +16,23 @@
 within each round, and each starts cold. Both may open 20 connections to a destination and 200 in all. For Postfix a
 destination is a domain, and for smtpmesh it is all domains of an operator together. Postfix caches TLS sessions and
 reuses connections, but does not look for MTA-STS policies. With `--release`, an earlier commit takes part too.
-Both relays use the curve X25519 for TLS, and the table shows the curves that the hosts have seen.
+The bench fails unless both relays use the same curve for TLS. The machine of the relays has no IPv6 beyond loopback.
 
 `parts` divides the processor time of one worker and of Postfix between their own code, libraries, OpenSSL and the
 kernel. It needs perf and py-spy; `tests/bench/lab/relays/sampling.py` has the method.
 
 `counts` prints the instructions for a message, for which a node runs some minutes under callgrind (Debian's package
 valgrind). `age` lets a node rest after its new domains, and then gives it as many again. `soak` gives two nodes with
-DKIM, a sender limit and delivery events a new sender and a new domain with every message, and prints their memory.
+DKIM, a sender limit and delivery events a new sender and a new domain with every message. Meanwhile they are
+reloaded with other settings and answer commands. It prints their memory, file descriptors and tasks.
 
 The exit status is 1 if a bar is missed. Everything runs in a network namespace of its own. Needs root and Postfix.
 """
 
 import argparse
 import asyncio
-import itertools
 import os
+import re
 import statistics
 import subprocess
 import sys
@@ -47,7 +49,14 @@ from tests.bench.lab.figures import spread, table
 from tests.bench.lab.relays import callgrind, ground, own, postfix, sampling
 from tests.bench.lab.relays.contender import HOSTNAME, Contender, Place, RelayError
 from tests.bench.lab.relays.ground import Ground
-from tests.bench.lab.relays.internet import CURVES, Internet, draw_usual_domains, list_distant_domains, list_new_domains
+from tests.bench.lab.relays.internet import (
+    CURVES,
+    GROUPS,
+    Internet,
+    draw_usual_domains,
+    list_distant_domains,
+    list_new_domains,
+)
 from tests.bench.lab.relays.mail import HEADER, LINE
 from tests.bench.lab.relays.process import PORT, Relay, write_pem
 
@@ -62,7 +71,8 @@ IDLE_SHARE_MAX = 0.01
 GROWTH_MIB_MAX = 10.0
 NOISE = 1.1
 """The last thousand may cost this multiple of the first, because equal work varies by as much."""
-SOAK_POINTS = 20
+SOAK_POINTS = 30
+SOAK_COMMANDS = ("reload", "status", "health", "routes", "queue list", "report", "find r@d1.test", "explain r@d1.test")
 NAMED_MS_MIN = 0.03
 """A package or library is named if it takes this much processor time for a message."""
 MESSAGE = (HEADER + LINE * 60).replace("\n", "\r\n").encode()
@@ -72,7 +82,7 @@ gossip = {{ listen = "127.0.0.1:{gossip}", join = {join} }}
 mesh = {{ listen = "127.0.0.1:{mesh}" }}
 listener = [{{ listen = "127.0.0.1:{port}", allow_networks = ["127.0.0.0/8"] }}]
 route = [{{ name = "direct", domains = ["*"], via = ["mx"] }}]
-mx = {{ refuse_networks = [], family = "ipv4" }}
+mx = {{ refuse_networks = [], family = "{family}" }}
 
 [node]
 name = "n{number}"
@@ -89,19 +99,20 @@ POSTFIX = {
     "smtp_tls_session_cache_database": "btree:$data_directory/smtp_scache",
     "smtp_tls_connection_reuse": "yes",
 }
-OPENSSL = """\
+OPENSSL = f"""\
 openssl_conf = modules
 [modules]
 ssl_conf = contexts
 [contexts]
 system_default = defaults
 [defaults]
-Groups = X25519:P-256
+Groups = {GROUPS}
 """
 """Postfix prefers X25519 by its own settings. A node follows those of OpenSSL, which differ between machines."""
 RIVAL = "Postfix"
 CASES: dict[str, Callable[[], Iterator[str]]] = {
     "usual": draw_usual_domains,
+    "any": draw_usual_domains,
     "new": list_new_domains,
     "distant": list_distant_domains,
 }
@@ -118,8 +129,25 @@ class Figures(NamedTuple):
     counts: Counter[str]
     """What the name server and the MX hosts have seen."""
 
+    @property
+    def curves(self) -> str:
+        """The curves of the TLS handshakes."""
+        return " ".join(curve for curve in CURVES.values() if self.counts[curve])
 
-def build_node(workers: int = 1, number: int = 0, more: str = "") -> Contender:
+
+class Usage(NamedTuple):
+    """What a node holds at one time."""
+
+    memory_mib: float
+    files: int
+    tasks: int
+
+
+SOAK_GROWTH = Usage(memory_mib=2, files=5, tasks=5)
+"""What a node may gain in the last two thirds of a soak, because its usage varies by as much."""
+
+
+def build_node(workers: int = 1, number: int = 0, more: str = "", family: str = "ipv4") -> Contender:
     """Return a node that delivers directly. Later ones join the first, whose folder must be `node0` beside theirs."""
 
     def prepare(where: Place) -> list[str]:
@@ -127,7 +155,8 @@ def build_node(workers: int = 1, number: int = 0, more: str = "") -> Contender:
         own.init(folder, f"n{number}", *(["--from", str(where.folder.parent / "node0/n")] if number else []))
         ports = {"port": where.port, "gossip": 7946 + number, "mesh": 7846 + number}
         join = '["127.0.0.1:7946"]' if number else "[]"
-        (folder / "node.toml").write_text(NODE.format(number=number, hostname=HOSTNAME, join=join, **ports) + more)
+        settings = NODE.format(number=number, hostname=HOSTNAME, join=join, family=family, **ports)
+        (folder / "node.toml").write_text(settings + more)
         if workers > 1:
             own.call("workers", str(workers), "--config", str(folder / "node.toml"))
         return own.run_command(folder)
@@ -145,10 +174,12 @@ async def measure(internet: Internet, relay: Relay, domains: Iterator[str], coun
     return Figures(rate, 1000 * (relay.spent_s() - spent_s) / count, internet.counts - counts)
 
 
-def list_relays(workers: list[int], arguments: argparse.Namespace) -> list[Contender]:
-    """Return the nodes that take part, and then Postfix."""
-    rival = Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, POSTFIX), yardstick=True)
-    return [*own.list_versions(build_node, workers, arguments.release), rival]
+def list_relays(case: str, workers: list[int], arguments: argparse.Namespace) -> list[Contender]:
+    """Return the nodes that take part in a case, and then Postfix."""
+    family, protocols = ("any", "all") if case == "any" else ("ipv4", "ipv4")
+    settings = {**POSTFIX, "inet_protocols": protocols}
+    rival = Contender(RIVAL, postfix.missing, lambda where: postfix.prepare(where, settings), yardstick=True)
+    return [*own.list_versions(partial(build_node, family=family), workers, arguments.release), rival]
 
 
 async def warm_up(internet: Internet, relay: Relay) -> None:
@@ -158,21 +189,28 @@ async def warm_up(internet: Internet, relay: Relay) -> None:
 
 async def compare(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
     """Print a row for each case and relay. Its last column compares the rates within each round."""
-    relays = list_relays(arguments.workers, arguments)
-    runs: dict[tuple[str, str], list[Figures]] = {(case, it.name): [] for case in arguments.cases for it in relays}
+    runs: dict[tuple[str, str], list[Figures]] = defaultdict(list)
     for _ in range(arguments.rounds):
         for case in arguments.cases:
-            for contender in relays:
+            for contender in list_relays(case, arguments.workers, arguments):
                 with Relay(contender, place.disk / "relay") as relay:
                     await warm_up(internet, relay)
                     runs[case, contender.name].append(await measure(internet, relay, CASES[case](), arguments.messages))
     print(show_runs(runs))
-    if "usual" not in arguments.cases:
-        return {}
-    pairs = list(zip(runs["usual", relays[0].name], runs["usual", RIVAL], strict=True))
-    rates = statistics.median(ours.rate / theirs.rate for ours, theirs in pairs)
-    times = statistics.median(ours.processor_ms / theirs.processor_ms for ours, theirs in pairs)
-    return {"usual mail at Postfix's rate or more": rates >= 1, "with less processor time than Postfix": times < 1}
+    bars = {"all relays use the same curve": have_equal_curves(runs)}
+    if "usual" in arguments.cases:
+        first = next(figures for (case, _), figures in runs.items() if case == "usual")
+        pairs = list(zip(first, runs["usual", RIVAL], strict=True))
+        rates = statistics.median(ours.rate / theirs.rate for ours, theirs in pairs)
+        times = statistics.median(ours.processor_ms / theirs.processor_ms for ours, theirs in pairs)
+        bars["usual mail at Postfix's rate or more"] = rates >= 1
+        bars["with less processor time than Postfix"] = times < 1
+    return bars
+
+
+def have_equal_curves(runs: dict[tuple[str, str], list[Figures]]) -> bool:
+    """Return True if all runs with TLS have used the same curves. A slower one would decide the comparison."""
+    return len({it.curves for figures in runs.values() for it in figures if it.curves}) <= 1
 
 
 def show_runs(runs: dict[tuple[str, str], list[Figures]]) -> str:
@@ -183,7 +221,7 @@ def show_runs(runs: dict[tuple[str, str], list[Figures]]) -> str:
         counts = figures[-1].counts
         row = [case, name, spread([it.rate for it in figures], digits=0), spread([it.processor_ms for it in figures])]
         row += [f"{counts[what] / counts['messages']:.2f}" for what in counted]
-        row += [" ".join(curve for curve in CURVES.values() if counts[curve])]
+        row += [figures[-1].curves]
         ratios = [ours.rate / theirs.rate for ours, theirs in zip(figures, runs[case, RIVAL], strict=True)]
         rows.append([*row, spread(ratios)])
     return table(rows)
@@ -193,9 +231,9 @@ async def divide_time(internet: Internet, place: Ground, arguments: argparse.Nam
     """Print in which code each relay spends the processor time of a message."""
     if reason := sampling.missing():
         raise RelayError(reason)
-    relays = list_relays([1], arguments)
+    plays = [(case, contender) for case in arguments.cases for contender in list_relays(case, [1], arguments)]
     runs = defaultdict(list)
-    for _, case, contender in itertools.product(range(arguments.rounds), arguments.cases, relays):
+    for case, contender in plays * arguments.rounds:
         with Relay(contender, place.disk / "relay") as relay:
             await warm_up(internet, relay)
             with sampling.sampling(relay.processes(), place.memory, is_python=not contender.yardstick) as shares:
@@ -234,7 +272,7 @@ async def count_instructions(internet: Internet, place: Ground, arguments: argpa
             asyncio.run_coroutine_threadsafe(internet.send([PORT], domains, min(left, COUNTED_AT_ONCE)), loop).result()
 
     for case in arguments.cases:
-        for node in own.list_versions(build_node, [1], arguments.release):
+        for node in list_relays(case, [1], arguments)[:-1]:
             domains = CASES[case]()
             with Relay(callgrind.trace(node), place.disk / "relay", start_s=callgrind.START_S) as relay:
                 figures = await asyncio.to_thread(callgrind.measure, relay, partial(send, domains), COUNTED)
@@ -270,23 +308,42 @@ async def age(internet: Internet, place: Ground, arguments: argparse.Namespace) 
 
 
 async def soak(internet: Internet, place: Ground, arguments: argparse.Namespace) -> Bars:
-    """Print the memory of two nodes at `SOAK_POINTS` times, and return whether it has levelled off."""
+    """Print the usage of two nodes at `SOAK_POINTS` times, and return whether it has levelled off."""
     more = (production.DKIM + LIMIT + production.EVENTS).format(files=place.memory, endpoint=production.ENDPOINT_PORT)
     count = round(60 * arguments.minutes * arguments.rate / SOAK_POINTS)
-    domains = list_new_domains()
-    curve = []
+    domains = CASES[arguments.cases[0] if len(arguments.cases) == 1 else "new"]()
+    curves: tuple[list[Usage], list[Usage]] = [], []
     with (
         production.serving(place) as endpoint,
         Relay(build_node(number=0, more=more), place.disk / "node0") as one,
         Relay(build_node(number=1, more=more), place.disk / "node1", port=PORT + 1) as two,
     ):
         for point in range(1, SOAK_POINTS + 1):
-            await internet.send([one.port, two.port], domains, count, arguments.rate)
-            curve.append((one.memory_mb(), two.memory_mb()))
-            print(f"{point * count} messages: {curve[-1][0]:.1f} and {curve[-1][1]:.1f} MiB", flush=True)
+            sending = internet.send([one.port, two.port], domains, count, arguments.rate)
+            await asyncio.gather(sending, asyncio.to_thread(operate, (one, two)[point % 2], point))
+            for curve, node in zip(curves, (one, two), strict=True):
+                curve.append(Usage(round(node.memory_mb(), 1), node.files_count(), node.tasks_count()))
+            print(f"{point * count} messages:", *(curve[-1] for curve in curves), flush=True)
         print(f"{len(endpoint.ids)} events; load of the machine: {os.getloadavg()[0]:.1f}")
-    growth_mib = max(last - before for before, last in zip(curve[SOAK_POINTS * 3 // 4 - 1], curve[-1], strict=True))
-    return {f"the last quarter adds under 2 MiB ({growth_mib:.1f})": growth_mib < 2}
+    bars = {}
+    for name, growth_max in SOAK_GROWTH._asdict().items():
+        growth = max(measure_growth([getattr(usage, name) for usage in curve]) for curve in curves)
+        bars[f"{name} grows by under {growth_max} in the last two thirds ({growth:.1f})"] = growth < growth_max
+    return bars
+
+
+def operate(node: Relay, point: int) -> None:
+    """Change a limit in a node's file, reload it, and ask it what an operator would. Raises RelayError."""
+    path = node.folder / "n" / "node.toml"
+    path.write_text(re.sub(r"\d+ recipients/minute", f"{1000 + point} recipients/minute", path.read_text()))
+    for command in SOAK_COMMANDS:
+        own.call(*command.split(), "--config", str(path), codes=(0, 1))
+
+
+def measure_growth(values: list[float]) -> float:
+    """Return by how much the last three values exceed the three at the end of the first third, by their medians."""
+    third = len(values) // 3
+    return statistics.median(values[-3:]) - statistics.median(values[third - 1 : third + 2])
 
 
 MODES = {"compare": compare, "parts": divide_time, "counts": count_instructions, "age": age, "soak": soak}

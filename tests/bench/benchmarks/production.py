@@ -13,7 +13,7 @@ With `--counts` nothing is timed: callgrind counts the instructions of one worke
 
 The body is ASCII text, unless the case has HTML. `--attachment` replaces that text with a short one in UTF-8 and a file
 in base64. Such mail and the HTML have to be converted to 7 bits before they are signed, which Postfix does not do.
-In `equal`, both relays do the same work.
+In `equal` and `seven`, both relays sign the same bytes.
 
     case       smtpmesh, without cut-through                          Postfix
     stored     nothing else                                           nothing else
@@ -26,9 +26,11 @@ In `equal`, both relays do the same work.
     text       all three, with a third as many messages of 65 KiB     OpenDKIM
     html       as `text`, but indented HTML in 8 bit                  OpenDKIM
     equal      as `html`, but only signed, with `convert = false`     OpenDKIM
+    seven      as `html`, but it arrives as quoted-printable          OpenDKIM
     line       as `html`, but in one long line                        OpenDKIM
     raw        as `html`, but submitted by HTTP as a whole message    as `html`
     json       as `html`, but submitted by HTTP as JSON               as `html`
+    small      all three, but 4 KiB submitted by HTTP as JSON         as `all`
     large      all three, with a tenth as many messages of 200 KiB    OpenDKIM
     huge       all three, with a fiftieth as many messages of 5 MB    OpenDKIM
     largest    all three, and each client sends one message of 25 MB  OpenDKIM
@@ -162,7 +164,9 @@ class Case:
     @property
     def rival(self) -> Case:
         """The case that Postfix runs for comparison."""
-        by_smtp = HTML if self.media_type else self
+        by_smtp = self
+        if self.media_type:
+            by_smtp = Case() if self.build is mail.build_json_text else HTML
         return replace(by_smtp, sections=(DKIM,) if self.signs else (), endpoint=ENDPOINT_PORT, waiting=0)
 
 
@@ -178,9 +182,11 @@ CASES = {
     "text": replace(HTML, build=mail.build_text),
     "html": HTML,
     "equal": replace(HTML, sections=(DKIM_UNCONVERTED,)),
+    "seven": replace(HTML, build=mail.build_encoded_html),
     "line": replace(HTML, build=mail.build_long_line),
     "raw": replace(HTML, media_type="message/rfc822"),
     "json": replace(HTML, media_type="application/json", build=mail.build_json),
+    "small": Case(media_type="application/json", build=mail.build_json_text),
     "large": Case(mix=Mix(200 * KIB), divisor=10),
     "huge": Case(mix=Mix(5_000_000), divisor=50, small_mail=True),
     "largest": Case(mix=Mix(25_000_000), divisor=1_000_000),

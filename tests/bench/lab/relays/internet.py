@@ -37,6 +37,8 @@ ROUND_TRIPS_MS = range(20, 151)
 LOOKUP_S = 0.01
 """The time that the name server takes for the names of distant hosts and their domains."""
 OWN = "own"
+GROUPS = "X25519:P-256"
+"""The curves of hosts and nodes. Left to the machine's OpenSSL, the hosts can choose another one for each relay."""
 KEY_SHARE = 51
 PRE_SHARED_KEY = 41
 """The extension by which a server resumes a session (RFC 8446 section 4.2)."""
@@ -255,6 +257,7 @@ class Internet:
         self._message = message + b".\r\n"
         self._senders = itertools.count()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._context.set_groups(GROUPS)
 
     async def open(self, pem: Path) -> None:
         """Start the name server and the MX hosts. `pem` has the hosts' certificate and key."""

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import quopri
 import random
 
 HEADER = "From: sender@example.org\nTo: reader@example.net\nSubject: invoice\nDate: Mon, 2 Mar 2026 09:15:04 +0000\n\n"
@@ -51,6 +52,12 @@ def build_html(size_bytes: int) -> str:
     return HTML_FIELDS + HEADER + _build_table(HTML_ROW, size_bytes)
 
 
+def build_encoded_html(size_bytes: int) -> str:
+    """Return the message of `build_html` in quoted-printable, as most mail libraries send it."""
+    body = quopri.encodestring(_build_table(HTML_ROW, size_bytes).encode()).decode()
+    return HTML_FIELDS.replace("8bit", "quoted-printable") + HEADER + body
+
+
 def build_long_line(size_bytes: int) -> str:
     """Return a message whose HTML is one line, as a minifier writes it."""
     row = "".join(map(str.strip, HTML_ROW.splitlines()))
@@ -60,6 +67,11 @@ def build_long_line(size_bytes: int) -> str:
 def build_json(size_bytes: int) -> str:
     """Return the message of `build_html` as a request for an HTTP listener."""
     return json.dumps({**DRAFT, "html": _build_table(HTML_ROW, size_bytes)})
+
+
+def build_json_text(size_bytes: int) -> str:
+    """Return the message of `build_text` as a request for an HTTP listener."""
+    return json.dumps({**DRAFT, "text": LINE * (size_bytes // len(LINE))})
 
 
 def build_json_attachment(size_bytes: int) -> str:

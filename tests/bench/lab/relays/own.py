@@ -87,10 +87,10 @@ def init(folder: Path, name: str, *more: str) -> None:
     call("init", str(folder), "--name", name, *more)
 
 
-def call(*words: str) -> str:
-    """Run a command of smtpmesh and return its output. Raises RelayError if it fails."""
+def call(*words: str, codes: Sequence[int] = (0,)) -> str:
+    """Run a command of smtpmesh and return its output. Raises RelayError unless it ends with one of `codes`."""
     done = subprocess.run([*COMMAND, *words], check=False, capture_output=True, text=True, env=environment())
-    if done.returncode != 0:
+    if done.returncode not in codes:
         raise RelayError(f"smtpmesh {words[0]}: {done.stderr.strip().rpartition(chr(10))[2]}")
     return done.stdout
 

@@ -1,5 +1,6 @@
 """A relay as a process that can be started, killed, started again, looked at, and is gone at the end."""
 
+import asyncio.tools
 import contextlib
 import os
 import shutil
@@ -170,6 +171,15 @@ class Relay:
             with contextlib.suppress(OSError):
                 total += len(os.listdir(f"/proc/{pid}/fd"))
         return total
+
+    def tasks_count(self) -> int:
+        """Return the number of asyncio tasks in the process of a node, which is stopped while they are read."""
+        os.kill(self.pid, signal.SIGSTOP)
+        try:
+            os.waitpid(self.pid, os.WUNTRACED)
+            return sum(len(thread.awaited_by) for thread in asyncio.tools.get_all_awaited_by(self.pid))
+        finally:
+            os.kill(self.pid, signal.SIGCONT)
 
 
 def count_listening(port: int) -> int:
