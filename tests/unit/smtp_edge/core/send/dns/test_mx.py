@@ -2,17 +2,33 @@
 
 import random
 from ipaddress import ip_network
+from pathlib import Path
 
 import pytest
 
 from smtp_edge.base.dns.answer import LookupFailed
 from smtp_edge.config.settings import DnsSettings, MxSettings
 from smtp_edge.core.send.dns.mx import HOSTS_MAX, NoExchanger, find_exchangers, order_exchangers, parse_literal
+from smtp_edge.core.send.dns.own_ipv6 import READ_AGAIN_S, OwnIpv6
 from smtp_edge.core.send.dns.resolver import Resolver, interleave
 from tests.support.parts.clients import ANYWHERE
 from tests.support.servers.names import BARE_NXDOMAIN, NXDOMAIN, SERVFAIL, SILENT, Table, names
 
 RNG = random.Random(1)
+LOCAL_IPV6 = """\
+fe8000000000000000fc00fffe000001 04 40 20 80     eth0
+00000000000000000000000000000001 01 80 10 80       lo
+"""
+GLOBAL_IPV6 = "20010db8000000000000000000000002 04 40 00 82     eth0\n"
+
+
+@pytest.fixture
+def own_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Path:
+    """Return the file that lists the IPv6 addresses of the machine. Without a parameter, it has a global one."""
+    path = tmp_path / "if_inet6"
+    path.write_text(getattr(request, "param", LOCAL_IPV6 + GLOBAL_IPV6))
+    monkeypatch.setattr("smtp_edge.core.send.dns.own_ipv6.ADDRESSES", path)
+    return path
 
 
 @pytest.mark.rfc("5321 5.1a")
@@ -153,6 +169,7 @@ async def test_answers_are_remembered_as_long_as_they_say() -> None:
         assert sorted(table.asked) == ["gone.test MX", "good.test MX"]
 
 
+@pytest.mark.usefixtures("own_addresses")
 async def test_addresses_of_both_families_in_turn_and_never_those_that_are_refused() -> None:
     table = Table(
         {
@@ -176,6 +193,50 @@ async def test_addresses_of_both_families_in_turn_and_never_those_that_are_refus
             await resolver.addresses("broken.test")
         with pytest.raises(NoExchanger):
             await find_exchangers("[127.0.0.1]", resolver, RNG)
+
+
+@pytest.mark.parametrize(
+    ("ipv4", "ipv6", "found", "asked"),
+    [
+        pytest.param(["192.0.2.1"], ["2001:db8::1"], ("192.0.2.1",), ["A"], id="both"),
+        pytest.param([], ["2001:db8::1"], ("2001:db8::1",), ["A", "AAAA"], id="only IPv6"),
+        pytest.param(["127.0.0.1"], ["2001:db8::1"], ("2001:db8::1",), ["A", "AAAA"], id="IPv4 is refused"),
+        pytest.param([], [], (), ["A", "AAAA"], id="neither"),
+    ],
+)
+@pytest.mark.parametrize("own_addresses", [LOCAL_IPV6], ids=["without IPv6"], indirect=True)
+@pytest.mark.usefixtures("own_addresses")
+async def test_a_machine_without_ipv6_asks_for_aaaa_only_if_it_has_nothing_else_to_try(
+    ipv4: list[str], ipv6: list[str], found: tuple[str, ...], asked: list[str]
+) -> None:
+    table = Table({"host.test A": ipv4, "host.test AAAA": ipv6})
+    async with names(table) as plain:
+        assert (await Resolver(plain._settings, MxSettings()).addresses("host.test")).addresses == found
+    assert table.asked == [f"host.test {kind}" for kind in asked]
+
+
+@pytest.mark.parametrize("own_addresses", [LOCAL_IPV6, GLOBAL_IPV6], ids=["without IPv6", "with IPv6"], indirect=True)
+@pytest.mark.usefixtures("own_addresses")
+@pytest.mark.parametrize("ipv4", [[], ["127.0.0.1"]], ids=["no A", "A is refused"])
+async def test_a_host_whose_ipv6_address_is_unknown_is_a_reason_to_wait(ipv4: list[str]) -> None:
+    async with names(Table({"host.test A": ipv4, "host.test AAAA": SERVFAIL})) as plain:
+        with pytest.raises(LookupFailed):
+            await Resolver(plain._settings, MxSettings()).addresses("host.test")
+
+
+def test_a_new_ipv6_address_is_noticed(own_addresses: Path) -> None:
+    own_addresses.write_text(LOCAL_IPV6)
+    ipv6 = OwnIpv6()
+    assert not ipv6.is_configured(0)
+    own_addresses.write_text(LOCAL_IPV6 + GLOBAL_IPV6)
+    assert ipv6.is_configured(READ_AGAIN_S)
+
+
+def test_a_missing_list_of_addresses_means_no_ipv6_only_if_linux_shows_its_other_files(own_addresses: Path) -> None:
+    own_addresses.unlink()
+    assert OwnIpv6().is_configured(0)
+    own_addresses.with_name("route").touch()
+    assert not OwnIpv6().is_configured(0)
 
 
 def test_families_take_turns() -> None:
