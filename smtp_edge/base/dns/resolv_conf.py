@@ -8,6 +8,7 @@ import re
 import socket
 from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import NamedTuple
 
 from smtp_edge.base.dns.search_list import RESOLV_CONF
@@ -29,7 +30,7 @@ class NameServers(NamedTuple):
 def read_resolv_conf() -> NameServers:
     """Read the file as it is now. Raises OSError for a passing fault, such as a lack of descriptors."""
     try:
-        return parse_resolv_conf(RESOLV_CONF.read_bytes())
+        return parse_resolv_conf(Path(RESOLV_CONF).read_bytes())
     except FileNotFoundError, PermissionError, IsADirectoryError:
         return parse_resolv_conf(b"")
 

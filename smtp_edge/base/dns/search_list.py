@@ -8,13 +8,11 @@ The root domain `.` in the search list has that effect, and the variable `LOCALD
 So the order holds for every library that a node uses, and for the programs that it starts.
 """
 
-import contextlib
 import os
 import re
 from collections.abc import Sequence
-from pathlib import Path
 
-RESOLV_CONF = Path("/etc/resolv.conf")
+RESOLV_CONF = "/etc/resolv.conf"
 VARIABLE = "LOCALDOMAIN"
 ROOT = "."
 
@@ -30,9 +28,15 @@ def plan_search(domains: Sequence[str]) -> list[str]:
 
 def order_search_list() -> None:
     """Set the search list of this process. Call this before its first look-up, and before it has threads."""
-    lines = [os.environ[VARIABLE]] if VARIABLE in os.environ else []
-    with contextlib.suppress(OSError):  # the C library cannot read it either
-        lines = lines or re.findall(r"(?m)^(?:search|domain)[ \t](.*)", RESOLV_CONF.read_text("ascii", "replace"))
+    lines = [os.environ[VARIABLE]] if VARIABLE in os.environ else _read_search_lines()
     domains = lines[-1].split() if lines else []
     if (planned := plan_search(domains)) != domains:
         os.environ[VARIABLE] = " ".join(planned)
+
+
+def _read_search_lines() -> list[str]:
+    try:
+        with open(RESOLV_CONF, encoding="ascii", errors="replace") as file:
+            return re.findall(r"(?m)^(?:search|domain)[ \t](.*)", file.read())
+    except OSError:  # the C library cannot read it either
+        return []

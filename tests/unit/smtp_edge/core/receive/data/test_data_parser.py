@@ -105,7 +105,11 @@ def test_an_lf_ends_one_line_however_many_crs_precede_it(sent: bytes, kept: byte
 
 @given(st.lists(st.sampled_from([b"\r", b"\r" * 7, b"\n", b".", b"a"])), st.lists(st.integers(0, 9)), st.booleans())
 def test_a_repair_is_the_same_however_the_data_is_cut(pieces: list[bytes], sizes: list[int], stuffed: bool) -> None:
-    sent, whole, parts = b"".join(pieces), LineEnds(True, stuffed), LineEnds(True, stuffed)
+    sent, whole, parts = (
+        b"".join(pieces),
+        LineEnds(repair=True, stuffed=stuffed),
+        LineEnds(repair=True, stuffed=stuffed),
+    )
     assert b"".join(map(parts.feed, cut(sent, sizes))) + parts.finish() == whole.feed(sent) + whole.finish()
 
 
