@@ -1105,6 +1105,17 @@ class Cause(enum.StrEnum):
             record that `smtpmesh dkim check` prints.
         """,
     )
+    CORE_FULL = Entry(
+        name="core-full",
+        topic=Topic.NODE,
+        level=NOTE,
+        title="a node is limited by one core",
+        step="Give it more workers: smtpmesh docs configuration#more-cpu-cores",
+        text="""
+            For five minutes, a process of the node has used a whole core while others were idle. More
+            [workers](configuration.md#more-cpu-cores) would carry more mail.
+        """,
+    )
     INTERNAL_ERROR = Entry(
         name="internal-error",
         topic=Topic.NODE,
