@@ -9,8 +9,9 @@ import re
 import subprocess
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import UTC, datetime
-from http.client import HTTPException
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 import pytest
@@ -20,8 +21,9 @@ from smtp_edge.auth.users import hash_password
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
 from tests.bench.fuzzers.http_schema import LISTENER
+from tests.long_form import FULL
 from tests.support.processes.one_relay import wait_kept
-from tests.support.processes.scene import wait_until
+from tests.support.processes.scene import events, wait_until
 from tests.support.servers.event_endpoint import EventEndpoint
 from tests.support.servers.keeper import Keeper
 
@@ -109,3 +111,46 @@ def test_each_key_queues_one_message_although_the_relay_is_killed(folder: Path) 
     assert answers.items() < ids.items()
     for number in numbers:  # a delivery that the kill has cut off is repeated, but with the same queue id
         assert all(f"with HTTP id {ids[number]}".encode() in kept.data for kept in keeper.named(b"<%d>" % number))
+
+
+def post_until_answered(port: int, key: int) -> str:
+    """Post a message on a new connection, again while its twin is under way, and return the answer."""
+    answers = []
+
+    def is_answered() -> bool:
+        body = f"From: a@demo.test\nTo: b@demo.test\nSubject: <{key}>\n\nhello\n"
+        headers = {"Content-Type": "message/rfc822", "Idempotency-Key": str(key)}
+        with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+            connection.request("POST", "/v1/messages", body, headers)
+            response = connection.getresponse()
+            answers.append(response.read().decode())
+        assert response.status in (202, 409), answers[-1]
+        return response.status == 202
+
+    wait_until(is_answered, 60, "the answer to a request")
+    return answers[-1]
+
+
+@pytest.mark.slow
+def test_a_key_holds_at_all_workers_and_after_their_number_has_changed(folder: Path) -> None:
+    port = find_port(set())
+    keys = range(1000 if FULL else 40)
+    with Keeper() as keeper, ThreadPoolExecutor(8) as pool:
+        settings = LISTENER.format(port)
+        with Cluster(
+            folder, relays=("A",), hosts=(), external={"k": keeper.port}, settings=settings, workers=2
+        ) as mesh:
+            relay = mesh.relays["relay A"]
+            mesh.start()
+            twins = list(pool.map(post_until_answered, [port] * 2 * len(keys), sorted([*keys, *keys])))
+            assert twins[::2] == twins[1::2]
+            wait_kept(keeper, len(keys))
+            assert len({line["node"] for line in events(relay.server.log, "request.repeated")}) == 2
+            for count in (2, 1) if FULL else (1,):
+                relay.server.stop()
+                relay.config.write_text(relay.config.read_text().replace("workers = 2", f"workers = {count}"))
+                relay.workers = count
+                relay.server.spawn()
+                mesh.wait_relay(relay)
+                assert list(pool.map(post_until_answered, [port] * len(keys), keys)) == twins[::2]
+        assert len(wait_kept(keeper, len(keys))) == len(keys)

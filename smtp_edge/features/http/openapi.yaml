@@ -42,7 +42,7 @@ paths:
                 properties:
                   id: {type: string, description: The queue_id of delivery events. Empty if a sink discarded the message.}
                   message_id: {type: string}
-                  node: {type: string, description: The relay that accepted the message.}
+                  node: {type: string, description: The node that accepted the message.}
         "400": {$ref: "#/components/responses/Problem", description: The request or an address is malformed.}
         "401": {$ref: "#/components/responses/Problem", description: The login is missing or wrong.}
         "403": {$ref: "#/components/responses/Problem", description: A rule or a sink refuses the message for good.}

@@ -321,7 +321,10 @@ class HttpSession(web.RequestHandler):
             # Event request.refused: A request to an HTTP listener was refused.
             log.info("request.refused", client=client.address, status=status, listener=client.listener,
                      reason=problem.detail)  # fmt: skip
-        return web.Response(status=problem.status, body=problem.encode(), headers=problem.headers)
+        response = web.Response(status=problem.status, body=problem.encode(), headers=problem.headers)
+        if problem.headers.get("Connection") == "close":
+            response.force_close()
+        return response
 
 
 def _refuse_method(allowed: Sequence[str]) -> Problem:

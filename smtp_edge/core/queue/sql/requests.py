@@ -31,3 +31,9 @@ def find_request(connection: Connection, key_digest: str, tables: Sequence[str] 
     accept_key, queue_id = row
     token, _, _ = accept_key.partition(" ")
     return KnownRequest(token, queue_id)
+
+
+def is_waiting(connection: Connection, request: KnownRequest) -> bool:
+    """Return True if the message of a request has not left the queue yet."""
+    statement = "SELECT 1 FROM entry WHERE queue_id = ? AND finished_at IS NULL"
+    return connection.execute(statement, (request.queue_id,)).fetchone() is not None

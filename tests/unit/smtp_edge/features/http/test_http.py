@@ -26,6 +26,7 @@ from smtp_edge.config.sections.listeners import AccessSettings, LimitsSettings, 
 from smtp_edge.config.settings import NodeSettings, Settings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.config.workers import share
+from smtp_edge.core.queue.entry import KnownRequest
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.core.receive.policy.own_refusals import OwnRefusals
 from smtp_edge.envelope import BodyType
@@ -40,6 +41,7 @@ from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
     chain_of,
+    open_listener,
     write_certificate,
 )
 from tests.unit.smtp_edge.features.http.posting import (
@@ -376,18 +378,30 @@ async def test_a_reload_closes_idle_connections_and_applies_to_new_ones(tmp_path
         assert (await post(door))[0] == 403
 
 
+async def test_a_repeat_whose_copy_only_another_worker_can_confirm_must_connect_anew(tmp_path: Path) -> None:
+    async def find(key: str) -> KnownRequest:
+        return KnownRequest(key, "Q2", may_lack_copy=True)
+
+    protocols = {"http": partial(build_sessions, HttpOptions("relay", tmp_path, find))}
+    shared = SharedListenerOptions(HOSTNAME, QUEUE, protocols=protocols)
+    async with open_listener(tmp_path, shared, protocol="http") as door:
+        assert (await post(door, headers={"Idempotency-Key": "1"}))[0] == 503
+        await wait_until_idle(door)
+        assert not door.acceptor.messages
+
+
 def test_http_has_no_starttls() -> None:
     listener = ListenerSettings(protocol="http", tls="starttls", certificate=Path("tls.crt"))
     assert ["HTTP has no STARTTLS" in str(problem) for problem in find_problems([listener], (), ())] == [True]
 
 
-def test_the_worker_that_serves_http_has_the_whole_limits() -> None:
+def test_workers_divide_the_limits_of_http_like_those_of_smtp() -> None:
     listeners = ListenerSettings(), ListenerSettings(name="api", protocol="http")
     own = share(
         Settings(node=NodeSettings(name="a"), listener=listeners, limits=LimitsSettings(messages_per_minute=100)), 4
     )
     found = [(item.connections_max, own.limits.overridden_by(item.limits).messages_per_minute) for item in own.listener]
-    assert found == [(250, 25), (1000, 100)]
+    assert found == [(250, 25), (250, 25)]
 
 
 @pytest.mark.parametrize(
