@@ -26,6 +26,7 @@ The parts of the choice:
 
     exits                       which of this node's exits is next in turn, within its `inflight_limit`
     peers                       which other node leads to an exit, within the `credit` that it has granted
+    narrow_lines                which path a large message takes, and how much of such mail a peer may get
     overflow                    when mail stops waiting for a tier, and uses a more expensive one
     standby                     which links are unused, because other members send their mail
     shares                      how much mail is owed to hosts with a promised share

@@ -47,10 +47,14 @@ class RoutingContext:
     """The exits that would not take the message from any node, so that no path through a peer may end there."""
     may_transfer: bool = True
     """False if the message has made all the transfers between nodes that it may."""
+    waiting_count: int = 1
+    """How many messages of the class wait here. They are only counted for mail that may have to wait for a line."""
     is_sent_to_backup: bool = False
     """True if the previous node has found no regular exit for the message, and has sent it here for a backup."""
     exit_refuses_other_mail: bool = False
     """True if the exit that has refused the message refuses other mail too, so that the message may go elsewhere."""
+    too_narrow: tuple[MeasuredLink, ...] = ()
+    """The links whose lines would not get the message through any sooner (`router.choice.narrow_lines`)."""
     hosts_to_test: tuple[Hop, ...] = ()
     """The hosts with poor scores that the message takes first in their tiers, to show whether they have recovered."""
 

@@ -8,7 +8,7 @@ compete as they do in a tier. `router.binding` says which nodes count, and keeps
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from router.choice import exit_paths, gate, obstacles
+from router.choice import exit_paths, gate, narrow_lines, obstacles
 from router.choice.context import Choice, RoutingContext, Selected
 from router.choice.demotion import list_expired_demotions
 from router.choice.exclusions import Exclusion
@@ -60,6 +60,7 @@ def choose_named(context: RoutingContext, peers: PeerChooser) -> Choice:
             return Selected(own_exit, Rule.NAMED)
         if link is not None and exclusion is not None:
             exclusions[link] = exclusion
+            context.too_narrow += narrow_lines.list_rivals(context, link) if exclusion.reason.is_busy else ()
         if _keeps_to_hop(context, link, exclusion):
             break
     may_go_around = context.query.trace and (context.query.overdue or not _has_busy_hop(context, exclusions))
@@ -101,6 +102,8 @@ def _keeps_to_hop(context: RoutingContext, link: MeasuredLink | None, exclusion:
     """Return True if a message waits for a hop that has not taken it, instead of trying those that follow."""
     if link is not None and link.hop.kind is MX and link.is_insecure:  # they would evade the domain's TLS policy
         return True
+    if link is not None and exclusion is not None and exclusion.reason is gate.LINE_FULL:
+        return narrow_lines.keeps_mail(context, link)
     if link is not None and exclusion is not None and _opens_soon(link, exclusion, context.now):
         has_waited_elsewhere = bool(context.query.trace) and context.query.age_s >= CREDIT_WAIT_S
         return not (context.query.overdue or has_waited_elsewhere)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from router.decay import decay
 from router.decision import Source
+from router.uploads import LineLoad, classify_size
 
 RATE_TAU_S = 1.5
 """The time constant of a `Rate`. With a higher value, credit grows more slowly when a burst begins."""
@@ -50,12 +51,19 @@ class PeerCredit:
     inflight: int = 0
     accepted: Rate = field(default_factory=Rate)
     """The rate at which the peer accepts this node's mail."""
+    line: LineLoad | None = None
+    """The narrow lines behind the peer at `granted_at`, if it has any."""
+    waiting_class: int = 0
+    """Mail of smaller size classes waits behind none of the mail at the peer."""
 
-    def count_left(self, now: float) -> int:
-        """Return how many more messages may be sent now."""
+    def count_left(self, now: float, size_bytes: int, overtaken: int = 0) -> int:
+        """Return how many more messages of a size may be sent now, which pass `overtaken` larger transfers."""
+        inflight = max(0, self.inflight - overtaken)
+        if self.waiting_class and classify_size(size_bytes) < self.waiting_class:
+            return max(self.count, FIRST_CREDIT + int(self.accepted.read(now))) - inflight
         if now < self.resumes_at:
             return 0
-        return max(1, self.count) - self.inflight
+        return self.count - inflight if self.count else 1 - self.inflight
 
     def estimate_wait_s(self, now: float) -> float:
         """Return for how long the mail that waited at the peer will still keep it busy."""
@@ -68,6 +76,10 @@ class Traffic:
 
     inflight: int = 0
     """The attempts that are under way, at all hops together."""
+    mean_bytes: float = 0.0
+    """The mean size of the mail that waits beside a large message, when one was last routed."""
+    has_narrow_peers: bool = False
+    """Whether a peer has reported narrow lines in its credit."""
     diverted_at: float = -math.inf
     """When a message that some exit refuses has last waited for its turn at the other exits."""
     delivered: Rate = field(default_factory=Rate)

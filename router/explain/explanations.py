@@ -46,7 +46,7 @@ from router.planning.topology import Arc, by_ends, without_backups
 from router.policy import DestinationClass, RoutePolicy
 from router.priority import Priority
 from router.sites.sites import Sites
-from router.waiting import NoHop
+from router.waiting import FULL_LINES, NoHop
 
 EDGES_SHOWN_MAX = 100
 """If a node has more links than this, an explained decision lists only the peers and the exits of its own class.
@@ -202,7 +202,7 @@ class Explanations:
         if decided.pin is not None:
             return False
         if isinstance(choice, NoHop):
-            return choice.reason.awaits_turn
+            return choice.reason.awaits_turn and choice.obstacle not in FULL_LINES
         room_count = sum(candidate.room for candidate in candidates)
         return 0 < room_count < self.backlogs.count_waiting(decided.context.query.class_id)
 

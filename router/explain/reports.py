@@ -30,6 +30,10 @@ class Candidate:
     reliability: float
     capacity_mps: float
     capacity_proven: bool
+    bytes_per_s: float
+    """The mail data that the link has lately carried."""
+    bandwidth_bytes_per_s: float | None
+    full: bool
     latency_s: float | None
     window: int
     inflight: int

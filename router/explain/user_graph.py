@@ -161,6 +161,7 @@ def _describe_relay(info: NodeInfo) -> dict[str, Any]:
 def _describe_advertised(edge: dict[str, Any], class_id: str) -> dict[str, Any]:
     link: LinkState = edge["link"]
     measured = {key: edge[key] for key in ("weight", "availability", "reliability", "capacity_mps", "latency_s")}
+    measured |= _describe_line(link.bytes_per_s, link.bandwidth_bytes_per_s, is_full=edge["full"])
     return {**measured, "cost": link.cost, "state": read_condition(link, class_id).value, "tags": link.tags}
 
 
@@ -175,4 +176,11 @@ def _describe_measured(link: MeasuredLink, arc: Arc, state: HopState, now: float
         "cost": link.terms.cost,
         "state": state.value,
         "tags": link.terms.tags if link.hop.kind is HopKind.SMART_HOST else (),
+        **_describe_line(link.line.estimate_throughput(now), link.line.bandwidth, is_full=arc.full),
     }
+
+
+def _describe_line(bytes_per_s: float, bandwidth: float, *, is_full: bool) -> dict[str, Any]:
+    """Return the attributes of an edge's line. An unknown bandwidth is left out, as networkx expects of a capacity."""
+    known = {"bandwidth_bytes_per_s": round(bandwidth)} if bandwidth else {}
+    return {"bytes_per_s": round(bytes_per_s), **known, "full": is_full}

@@ -4,9 +4,11 @@ One link is a `measured_link`. It feeds the detectors of `router.health`, and ha
 
     congestion_window   how many transactions may run at once
     estimators          availability, capacity, speed, latency and delay
+    line                its bandwidth, and how many bytes may be on their way
 
 All links of a node are its `adjacency`, which has these parts:
 
+    lines               the running uploads, and the links that are known to be narrow
     probes              which links are tested, and when
     exit_reports        what other nodes report about the same exits
     scores              what the attempts of all nodes say about each smart host

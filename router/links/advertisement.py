@@ -47,6 +47,10 @@ With a higher value there is less gossip, and other nodes know the link less exa
 """
 PROVEN_RATIO = 1.1
 """The same factor for a capacity that is proven."""
+THROUGHPUT_RATIO = 2.0
+"""The same factor for the bytes a second of a link, which are only shown."""
+THROUGHPUT_MIN = 50_000
+"""Fewer bytes a second are advertised as 0, so that light mail causes no advertisements."""
 
 
 class Levels(NamedTuple):
@@ -61,6 +65,8 @@ class Levels(NamedTuple):
     hang: HangReport | None = None
     awaits_large_mail: bool = False
     counts: AttemptCounts | None = None
+    bytes_per_s: float = 0.0
+    bandwidth: float = 0.0
 
 
 class Advertiser:
@@ -186,6 +192,8 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         classes=classes,
         sustained_mmps=round(1000 * link.capacity.sustained(now)) if carries_mail else 0,
         capacity_proven=carries_mail and link.capacity.proven(now),
+        bytes_per_s=_estimate_throughput(link, now),
+        bandwidth_bytes_per_s=round(link.line.bandwidth),
         has_never_answered=link.has_never_answered,
         revealed=link.revealed,
         taken=link.taken,
@@ -227,7 +235,14 @@ def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Lev
         awaits_large_mail=link.hop.kind is HopKind.SMART_HOST and link.awaits_large_mail(now),
         hang=link.hangs.build_report(now),
         counts=link.counts,
+        bytes_per_s=_follow(before.bytes_per_s, _estimate_throughput(link, now), THROUGHPUT_RATIO),
+        bandwidth=_follow(before.bandwidth, link.line.bandwidth, ESTIMATE_RATIO),
     )
+
+
+def _estimate_throughput(link: MeasuredLink, now: float) -> int:
+    bytes_per_s = round(link.line.estimate_throughput(now))
+    return bytes_per_s if bytes_per_s >= THROUGHPUT_MIN else 0
 
 
 def _find_status(link: MeasuredLink) -> LinkStatus:

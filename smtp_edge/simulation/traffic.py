@@ -101,6 +101,11 @@ class Upload:
         return self._now() if self._bytes_per_s else self._moved_at
 
     @property
+    def is_read_slowly(self) -> bool:
+        """Whether the receiver's limit for one connection holds the upload back, and not a line."""
+        return self.passage.connection_mbps * BYTES_PER_MBIT <= self._bytes_per_s < math.inf
+
+    @property
     def is_done(self) -> bool:
         return self._counted_bytes >= self.size_bytes
 

@@ -23,7 +23,7 @@ from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
 from router.decision import HopState
 from smtp_edge import __version__
-from smtp_edge.admin.metrics.sample import HOPS_MAX, OTHER, MetricsSample
+from smtp_edge.admin.metrics.sample import HOPS_MAX, OTHER, MetricsSample, SentBytes
 from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.base.monitoring.counters import Counters
 from smtp_edge.base.monitoring.findings import Finding
@@ -241,6 +241,11 @@ def _build_hops(sample: MetricsSample) -> Iterator[Metric]:
         ("window_transactions", f"Limit of simultaneous transactions{rest} the sum", "window"),
         ("quota_used_ratio", "Share that the cluster has used of the fullest quota; absent without one", "quota_used"),
         ("learned_messages_per_second", "Rate that this node has learned; absent without one", "learned_mps"),
+        (
+            "bandwidth_bytes_per_second",
+            "Bandwidth of the line; absent unless mail has lately filled it",
+            "bandwidth_bytes_per_s",
+        ),
     ):
         family = GaugeMetricFamily(f"smtpmesh_next_hop_{name}", f"{text}.", labels=["next_hop", "name"])
         for hop in sample.hops:
@@ -248,6 +253,11 @@ def _build_hops(sample: MetricsSample) -> Iterator[Metric]:
             if value is not None:
                 family.add_metric([hop.next_hop, hop.name], value)
         yield family
+    text = "Bytes sent to the next hop, without protocol overhead: `mail`, or second `copies`."
+    sent = CounterMetricFamily("smtpmesh_next_hop_sent_bytes", text, labels=SentBytes._fields)
+    for labels, size_bytes in sample.sent_bytes.items():
+        sent.add_metric(labels, size_bytes)
+    yield sent
 
 
 def _build_gossip(stats: GossipStats) -> Iterator[Metric]:

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import islice
+from typing import NamedTuple
 
 from gossip.pki.expiry import CertificateEnd
 from gossip.status import GossipStats, MemberState
@@ -54,6 +56,15 @@ class HopSample:
     quota_used: float | None = None
     """The share that is used of the hop's fullest quota; None if it has no quota."""
     learned_mps: float | None = None
+    bandwidth_bytes_per_s: float | None = None
+
+
+class SentBytes(NamedTuple):
+    """The labels of the counter of the bytes that a link has carried."""
+
+    next_hop: str
+    name: str
+    kind: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +106,7 @@ class MetricsSample:
     """The round trips of canaries, by the name of the smart host."""
     suppressed_count: int = 0
     waiting_reports_count: int = 0
+    sent_bytes: Mapping[SentBytes, int] = dataclasses.field(default_factory=dict)
 
 
 async def read_sample(node: Node) -> MetricsSample:
@@ -130,7 +142,19 @@ async def read_sample(node: Node) -> MetricsSample:
         delays=node.store.tally.delays,
         suppressed_count=len(feedback.suppression) if feedback else 0,
         waiting_reports_count=len(feedback.inbox) if feedback else 0,
+        sent_bytes=_count_sent_bytes(node),
     )
+
+
+def _count_sent_bytes(node: Node) -> Counter[SentBytes]:
+    """Return the bytes that each link has carried. Domains come and go, so they are all counted as `OTHER`."""
+    counts = Counter({SentBytes(OTHER, OTHER, "mail"): node.engine.lines.former_bytes})
+    links = node.engine.measured_links()
+    named = set(islice((link for link in links if link.hop.kind is not HopKind.MX), HOPS_MAX))
+    for link in links:
+        labels = (link.hop.id, link.label) if link in named else (OTHER, OTHER)
+        counts[SentBytes(*labels, "mail")] += link.line.carried_bytes
+    return counts
 
 
 def _list_departed(node: Node) -> list[str]:
@@ -179,6 +203,7 @@ def _read_hop(link: MeasuredLink, state: HopState, now: float) -> HopSample:
         window=link.breaker.slots(link.window.size, now),
         quota_used=max((quota.used / quota.limit.count for quota in quotas), default=None),
         learned_mps=link.revealed.rate_milli / 1000 or None,
+        bandwidth_bytes_per_s=link.line.bandwidth or None,
     )
 
 

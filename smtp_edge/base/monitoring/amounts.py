@@ -46,6 +46,14 @@ def size(size_bytes: int) -> str:
     return f"{size_bytes / 1024:.0f} KiB" if size_bytes >= 1024 else count_of(size_bytes, "byte")
 
 
+def bit_rate(bytes_per_s: float) -> str:
+    """Format bytes a second as lines are sold: `640 kbit/s`, `2.0 Mbit/s`, `120 Mbit/s`."""
+    megabits = bytes_per_s * 8 / 1e6
+    if megabits < 1:
+        return f"{megabits * 1000:.0f} kbit/s"
+    return f"{megabits:.1f} Mbit/s" if megabits < 10 else f"{megabits:.0f} Mbit/s"
+
+
 def percent(share: float) -> str:
     """Format a part of 1 as a percentage."""
     return f"{share:.1%}" if share < 0.9995 else "100%"

@@ -31,6 +31,8 @@ class Need:
     """The ids of the hops that it may not use, although other mail of its route may."""
     awaits: str = ""
     """A name for what it needs before any hop can help, such as the consent of a sink."""
+    size_class: int = 0
+    """Its size class while narrow lines let smaller mail overtake, and otherwise 0."""
 
     def may_use(self, hop_id: str) -> bool:
         """Return True unless the mail is kept from a hop of its route."""
@@ -54,7 +56,7 @@ class Need:
     @property
     def number(self) -> int:
         """The number under which such mail waits on disk. It is above 0, and the same after a restart."""
-        return 1 + zlib.crc32(ascii((self.hops, self.closed, self.awaits)).encode()) % LINES_COUNT
+        return 1 + (zlib.crc32(ascii((self.hops, self.closed, self.awaits)).encode()) + self.size_class) % LINES_COUNT
 
 
 @dataclass(slots=True, eq=False)

@@ -64,7 +64,7 @@ def is_wait(event: str, reply: str, detail: str) -> bool:
 
 def strip_credit(text: str) -> str:
     """Return a peer's reply, or a text that quotes it, without the credit, which is meant for the router."""
-    return re.sub(r"; backlog \S+=\d+(?: room=[\d,]+)?", "", text)
+    return re.sub(r"; backlog \S+=\d+(?: room=[\d,]+)?(?: line=[\d,]+)?", "", text)
 
 
 # -- the reading of a reply, at the end of a line --

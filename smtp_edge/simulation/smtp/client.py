@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
 
+from router import uploads
 from router.decision import Hop, HopKind, LateAnswer, OutcomeKind
 from router.reading import Stage, Step
 from smtp_edge.base.smtp.peer_extension import parse_credit
@@ -26,6 +27,7 @@ from smtp_edge.core.send.left_sessions import LeftSessions
 from smtp_edge.core.send.patience import Patience, PatienceTable
 from smtp_edge.core.send.readings import add_readings
 from smtp_edge.core.send.transaction.result import STAGES, judge_refusal
+from smtp_edge.core.send.transaction.upload_meter import MOVING_S
 from smtp_edge.core.send.used_sessions import UsedSessions
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.hang import ENVELOPE, OPENING, Hang
@@ -74,6 +76,30 @@ class _Session:
     window: CongestionWindow = field(default_factory=CongestionWindow)
 
 
+@dataclass(slots=True, eq=False)
+class _Sending:
+    """The mail data of one transaction, from its first byte until the attempt ends."""
+
+    hop_id: str
+    began: float
+    round_trip_s: float
+    upload: Upload | None = None
+    """None if the data takes no time."""
+    passing: Register = field(default_factory=dict)
+    """The wait for the end of the upload."""
+
+    def is_moving(self, now: float) -> bool:
+        return self.upload is not None and now - self.upload.moved_at < MOVING_S
+
+    def describe(self, now: float) -> uploads.Progress:
+        """Return what a real client would read from its socket."""
+        upload = self.upload
+        if upload is None or upload.is_done:
+            return uploads.Progress(0, now - self.began, self.round_trip_s)
+        is_closed = upload.is_read_slowly
+        return uploads.Progress(upload.unsent_bytes, now - self.began, self.round_trip_s, not is_closed, is_closed)
+
+
 class ModelledClient:
     """The outbound client of one relay. It makes attempts and probes, as `DeliveryClient` does."""
 
@@ -97,6 +123,8 @@ class ModelledClient:
         self._used_sessions = UsedSessions()
         self._watcher = watcher
         self._traffic = traffic
+        self._sending: dict[Waits, tuple[DeliveryJob, _Sending]] = {}
+        """The attempts that have begun to send their mail data."""
         self._dots_sent = 0
         self._verdicts: Register = {}
         """The transactions that wait for a slow reply to their final dot."""
@@ -122,7 +150,10 @@ class ModelledClient:
             server.sessions[self._node_id] += 1
         try:
             with closing(Waits(self._find_patience(target.hop), job)) as waits:
-                result = await self._attempt_at(server, link, target, job, waits)
+                try:
+                    result = await self._attempt_at(server, link, target, job, waits)
+                finally:
+                    self._sending.pop(waits, None)
             if waits.may_run_on:
                 hear = partial(waits.hear_late_answer, partial(self._refuse_login, server))
                 self._left_sessions.keep(target.hop, job, hear, close=lambda: None)
@@ -196,11 +227,23 @@ class ModelledClient:
         """Return no hops, because simulated transactions never share a connection."""
         return {}
 
+    def measures_uploads(self, target: DeliveryTarget) -> bool:
+        return True
+
+    def measure_uploads(self) -> dict[uploads.Upload, uploads.Progress]:
+        """Return the progress of the jobs with an `upload` whose mail data has begun to be sent."""
+        now = asyncio.get_running_loop().time()
+        return {job.upload: sending.describe(now) for job, sending in self._sending.values() if job.upload is not None}
+
     def forget(self, hop: Hop) -> None:
         """Close the idle connections to a next hop, and end the transactions that get no answer."""
         self._idle.pop(hop.id, None)
         for waiting in self._stalled.pop(hop.id, ()):
             finish(waiting, False)
+        for _, sending in self._sending.values():
+            if sending.hop_id == hop.id and not sending.is_moving(asyncio.get_running_loop().time()):
+                for waiting in list(sending.passing):
+                    finish(waiting, False)
 
     @property
     def awaits_verdicts(self) -> bool:
@@ -417,9 +460,12 @@ class ModelledClient:
         round_trips = ROUND_TRIPS
         if passage.is_limited or size_bytes > session.window.size_bytes:
             failure = await self._await_go_ahead(server, link, waits)
-            if failure := failure or await self._upload(server, link, size_bytes, passage, waits, session):
+            sending = self._begin_sending(server, link, job, waits)
+            if failure := failure or await self._upload(server, link, size_bytes, passage, waits, session, sending):
                 return failure
             round_trips -= 1
+        elif job.upload is not None:
+            self._begin_sending(server, link, job, waits)
         began = loop.time()
         waits.begin(_name_verdict(server))  # a real client feels the queue of a busy server after its final dot
         sent: asyncio.Future[bool] = loop.create_future()
@@ -467,6 +513,11 @@ class ModelledClient:
             return waits.build_failure(OutcomeKind.DISCONNECTED, "MAIL: connection reset")
         return await self._await_open_link(server, link, waits, began)
 
+    def _begin_sending(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits) -> _Sending:
+        sending = _Sending(server.hop.id, asyncio.get_running_loop().time(), 2 * link.latency_s)
+        self._sending[waits] = job, sending
+        return sending
+
     async def _upload(
         self,
         server: ModelledServer,
@@ -475,10 +526,11 @@ class ModelledClient:
         passage: Passage,
         waits: Waits,
         session: _Session,
+        sending: _Sending,
     ) -> AttemptResult | None:
         """Wait until the mail data has passed the lines. Returns the result if the attempt ends before that."""
         loop = asyncio.get_running_loop()
-        passing: Register = {}
+        passing = sending.passing
 
         def wake() -> None:
             for waiting in list(passing):
@@ -494,11 +546,12 @@ class ModelledClient:
         )
         waits.begin(Step.MAIL_DATA)
         waits.upload = upload
+        sending.upload = upload
         self._traffic.start(upload)
         try:
             while not upload.is_done:
                 until = upload.moved_at + self._queue.attempt_timeout_s
-                registers = (passing, server.transactions, self._stalled[server.hop.id])
+                registers = (passing, server.transactions)
                 is_stuck = loop.time() >= until
                 if is_stuck or link.refuses or not await waits.wait(until, True, registers):
                     return _build_unanswered(waits, Step.MAIL_DATA, until)

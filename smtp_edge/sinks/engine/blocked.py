@@ -44,6 +44,8 @@ class Blocked(Unreachable):
     """The ids of the hops that are closed to this delivery, but not to all mail of its class."""
     awaits: str = ""
     """A name for what the delivery needs before any hop can help. Such mail has a line of its own."""
+    size_class: int = 0
+    """The delivery's size class, if smaller mail may get another answer. Each class has a line of its own."""
     stay: MemoryStay = MemoryStay.SHORT
     pause: Pause = Pause.FIRST
     ends_cut_through: bool = False
@@ -71,7 +73,8 @@ class Blocked(Unreachable):
             cause=no_hop.reason,
             obstacle=no_hop.obstacle,
             closed=no_hop.closed,
-            whole_class=whole_class,
+            size_class=no_hop.size_class or 0,
+            whole_class=whole_class and no_hop.size_class is None,
         )
 
     @staticmethod

@@ -43,6 +43,8 @@ def test_the_graph_has_the_documented_attributes() -> None:
         "cost": 3,
         "state": "up",
         "tags": ("eu",),
+        "bytes_per_s": 0,
+        "full": False,
     }
     assert graph[ONE]["host:a"].keys() == graph[TWO]["host:b"].keys()
 

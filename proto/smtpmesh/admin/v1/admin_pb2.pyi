@@ -678,6 +678,9 @@ class NextHop(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     LENGTH_FIELD_NUMBER: _builtins.int
     ARRIVAL_S_FIELD_NUMBER: _builtins.int
+    BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    BANDWIDTH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     """peer:NODE_ID, host:NAME, mx:DOMAIN"""
@@ -721,6 +724,12 @@ class NextHop(_message.Message):
     """of the link, for shortest paths: 1 if it is healthy and near"""
     arrival_s: _builtins.float
     """how long a smart host's last canary took; absent without canaries that arrive"""
+    bytes_per_s: _builtins.float
+    """the mail data that the link has carried in the last seconds"""
+    bandwidth_bytes_per_s: _builtins.float
+    """what its line carries; absent unless mail has lately filled it"""
+    full: _builtins.bool
+    """the link limits the mail that it carries, so that longer paths are open"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
     def __init__(
@@ -753,16 +762,21 @@ class NextHop(_message.Message):
         samples: _builtins.int = ...,
         length: _builtins.float = ...,
         arrival_s: _builtins.float | None = ...,
+        bytes_per_s: _builtins.float = ...,
+        bandwidth_bytes_per_s: _builtins.float | None = ...,
+        full: _builtins.bool = ...,
         site: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "backlog_age_s", b"backlog_age_s", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "backlog_age_s", b"backlog_age_s", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "length", b"length", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "full", b"full", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "length", b"length", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__arrival_s: _TypeAlias = _typing.Literal["arrival_s"]  # noqa: Y015
     _WhichOneofArgType__arrival_s: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s"]  # noqa: Y015
     _WhichOneofReturnType__backlog_age_s: _TypeAlias = _typing.Literal["backlog_age_s"]  # noqa: Y015
     _WhichOneofArgType__backlog_age_s: _TypeAlias = _typing.Literal["_backlog_age_s", b"_backlog_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__bandwidth_bytes_per_s: _TypeAlias = _typing.Literal["bandwidth_bytes_per_s"]  # noqa: Y015
+    _WhichOneofArgType__bandwidth_bytes_per_s: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s"]  # noqa: Y015
     _WhichOneofReturnType__latency_s: _TypeAlias = _typing.Literal["latency_s"]  # noqa: Y015
     _WhichOneofArgType__latency_s: _TypeAlias = _typing.Literal["_latency_s", b"_latency_s"]  # noqa: Y015
     _WhichOneofReturnType__plan_share: _TypeAlias = _typing.Literal["plan_share"]  # noqa: Y015
@@ -775,6 +789,8 @@ class NextHop(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__arrival_s) -> _WhichOneofReturnType__arrival_s | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__backlog_age_s) -> _WhichOneofReturnType__backlog_age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__bandwidth_bytes_per_s) -> _WhichOneofReturnType__bandwidth_bytes_per_s | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__latency_s) -> _WhichOneofReturnType__latency_s | None: ...
     @_typing.overload
@@ -1862,6 +1878,9 @@ class Link(_message.Message):
     SHARE_MIN_FIELD_NUMBER: _builtins.int
     LENGTH_FIELD_NUMBER: _builtins.int
     CAPACITY_PROVEN_FIELD_NUMBER: _builtins.int
+    BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    BANDWIDTH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
     REFUSING_FOR_FIELD_NUMBER: _builtins.int
@@ -1890,6 +1909,12 @@ class Link(_message.Message):
     length: _builtins.float
     """as in NextHop"""
     capacity_proven: _builtins.bool
+    """as in NextHop"""
+    bytes_per_s: _builtins.float
+    """as in NextHop; another node's figure is coarse"""
+    bandwidth_bytes_per_s: _builtins.float
+    """as in NextHop"""
+    full: _builtins.bool
     """as in NextHop"""
     site: _builtins.str
     """as in NextHop; only for the links of the node that answers"""
@@ -1928,16 +1953,21 @@ class Link(_message.Message):
         share_min: _builtins.float = ...,
         length: _builtins.float = ...,
         capacity_proven: _builtins.bool = ...,
+        bytes_per_s: _builtins.float = ...,
+        bandwidth_bytes_per_s: _builtins.float | None = ...,
+        full: _builtins.bool = ...,
         site: _builtins.str = ...,
         condition: _builtins.str = ...,
         refusing_for: _abc.Iterable[_builtins.str] | None = ...,
         usual_condition: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "availability", b"availability", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "refusing_for", b"refusing_for", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls", "usual_condition", b"usual_condition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "age_s", b"age_s", "availability", b"availability", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "full", b"full", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "refusing_for", b"refusing_for", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls", "usual_condition", b"usual_condition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__bandwidth_bytes_per_s: _TypeAlias = _typing.Literal["bandwidth_bytes_per_s"]  # noqa: Y015
+    _WhichOneofArgType__bandwidth_bytes_per_s: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__bandwidth_bytes_per_s) -> _WhichOneofReturnType__bandwidth_bytes_per_s | None: ...
 
 Global___Link: _TypeAlias = Link  # noqa: Y015
 

@@ -7,7 +7,6 @@ characters, because their texts end up in logs and bounces.
 
 import asyncio
 import re
-import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from typing import Any, cast
 
 from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.runtime.end_of_turn import end_of_turn
+from smtp_edge.core.send.connection.tcp_state import TcpState, read_tcp_state
 from smtp_edge.reply import TEXT_MAX, Reply
 
 LINE_MAX = 4096
@@ -181,15 +181,12 @@ class ReplyStream(asyncio.Protocol):
             self._unsent = unsent
         return self._moved_at
 
-    def count_retransmissions(self) -> int:
-        """Return how often TCP has retransmitted the oldest unacknowledged packet, or 0 if that is not known."""
-        connected = self._transport.get_extra_info("socket")
-        if connected is None or not hasattr(socket, "TCP_INFO"):
-            return 0
-        try:
-            return int(connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2])  # tcpi_retransmits, see tcp(7)
-        except OSError:
-            return 0
+    def note_progress(self) -> None:
+        """Record that the remote has taken data out of the socket's buffer."""
+        self._moved_at = self._loop.time()
+
+    def read_tcp_state(self) -> TcpState:
+        return read_tcp_state(self._transport.get_extra_info("socket"))
 
     def write(self, data: bytes) -> None:
         """Send data now. Raises ConnectionLost if the connection is known to be closed."""

@@ -19,12 +19,14 @@ import msgspec
 
 from router.decision import ACCEPTED, Hop, OutcomeKind
 from router.reading import Step
+from router.uploads import Progress, Upload
 from smtp_edge.base.smtp.peer_extension import parse_credit
 from smtp_edge.base.smtp.peer_stream import COMMAND, GO_AHEAD, build_frame, fits, parse_number, parse_offer
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.reply_stream import OUT_OF_TURN
 from smtp_edge.core.send.silence import UNWATCHED_S, SilenceWatch
+from smtp_edge.core.send.transaction.upload_meter import UploadMeter
 from smtp_edge.reply import Reply
 
 LIFETIME_S = 30.0
@@ -37,6 +39,10 @@ JUST_ANSWERED_S = 0.02
 
 It is then sent the next message whole, without first waiting for its reply to the envelope.
 """
+QUEUED_S = 0.1
+"""A frame waits for the network if it is unacknowledged for this much longer than two round trips."""
+BACKED_UP_S = 5.0
+"""For this long after frames have waited for the network, mail is sent in transactions, where it waits behind none."""
 
 OnEnd = Callable[[AttemptResult | None], None]
 """A callback for the result of a message that was sent on a stream to another node.
@@ -52,6 +58,7 @@ class StreamedJob(msgspec.Struct, eq=False):
     on_end: OnEnd
     began: float
     watch: SilenceWatch | None = None
+    meter: UploadMeter | None = None
 
 
 class StreamSender:
@@ -77,6 +84,9 @@ class StreamSender:
         self.open: dict[int, StreamedJob] = {}
         """The messages that are waiting for a reply, by frame number."""
         self._count = 0
+        self._backed_up_until = 0.0
+        self._moved_at = 0.0
+        """When the upload of a frame last made progress on a line for which frames wait."""
         self._took_s = 0.0
         """The time for the latest message that was accepted since the last check, or 0 if there was none."""
 
@@ -85,6 +95,8 @@ class StreamSender:
         now = time.monotonic()
         data = job.data
         if not self._ready or now - self.accepted_at >= JUST_ANSWERED_S or self.connection.stream.full:
+            return False
+        if now < self._backed_up_until:
             return False
         if data.inline is None or len(job.prefix) + data.size_bytes > self._bytes_max or not fits(job.envelope):
             return False
@@ -96,6 +108,25 @@ class StreamSender:
         self.open[self._count] = StreamedJob(job, on_end, now)
         self._count += 1
         return True
+
+    def measure_uploads(self, now: float) -> dict[Upload, Progress]:
+        """Return the progress of the frames that are uploads. They pass one after another."""
+        stream = self.connection.stream
+        state = stream.read_tcp_state()
+        reports = {}
+        is_first = True
+        for streamed in self.open.values():
+            if (upload := streamed.job.upload) is None:
+                continue
+            streamed.meter = streamed.meter or UploadMeter(stream, upload.size_bytes, streamed.began)
+            was_unsent = streamed.meter.unsent_bytes > 0
+            progress = streamed.meter.measure(state, now, is_written=not stream.full, is_first=is_first)
+            reports[upload] = progress
+            is_first &= not was_unsent
+            if progress.is_in_network and progress.sending_s > QUEUED_S + 2 * state.round_trip_s:
+                self._backed_up_until = now + BACKED_UP_S
+                self._moved_at = max(self._moved_at, streamed.meter.moved_at)
+        return reports
 
     def retire(self) -> None:
         """Accept no more messages, and close the stream when every frame has its reply."""
@@ -176,7 +207,7 @@ class StreamSender:
             if self._closed:  # by the callback of an earlier job
                 return
             streamed.watch = streamed.watch or SilenceWatch(patience, streamed.job, now)
-            streamed.watch.check(Step.TRANSFER, streamed.began, now)
+            streamed.watch.check(Step.TRANSFER, max(streamed.began, self._moved_at), now)
 
     def _close(self, result: AttemptResult | None) -> None:
         """Close the connection, and pass `result` to every message that has no reply."""

@@ -9,7 +9,7 @@ import pytest
 
 from router.decision import Hop, OutcomeKind
 from router.refusals.objections import Objection
-from router.waiting import NoHop, Obstacle, WaitReason
+from router.waiting import FULL_LINES, NoHop, Obstacle, WaitReason
 from smtp_edge.base.smtp.peer_extension import parse_transfer
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking, plan_settlement
@@ -408,7 +408,8 @@ def test_the_sender_reads_no_term_of_the_router(obstacle: Obstacle, age: timedel
     report = (done.reports[0].entry.data.inline or b"").replace(b"\r\n", b" ")
     words = b" ".join(report.split())
     assert re.findall(rb"(?<!554 )hold:|host:main|no path|no slot", words) == []
-    assert (b"554 hold: on" in words) == ("{detail}" in obstacle), "a host's reply is quoted as it is"
+    quotes_reply = "{detail}" in obstacle and obstacle not in FULL_LINES
+    assert (b"554 hold: on" in words) == quotes_reply, "a host's reply is quoted as it is"
 
 
 def test_a_bounce_dropped_for_a_null_reverse_path_is_noted_in_the_history() -> None:

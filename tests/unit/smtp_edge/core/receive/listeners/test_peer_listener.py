@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from gossip.pki.identity import Authority
 from router.decision import Credit
+from router.uploads import LineLoad
 from smtp_edge.base.smtp.peer_extension import (
     TransferFault,
     build_parameters,
@@ -19,6 +20,7 @@ from smtp_edge.base.smtp.peer_extension import (
     parse_credit,
     parse_transfer,
 )
+from smtp_edge.core.queue.history_lines import strip_credit
 from smtp_edge.envelope import Transfer
 from tests.support.parts.listening import build_identity, open_peer_listener
 from tests.waiting import LIMIT_S
@@ -122,6 +124,12 @@ def test_nonsense_of_a_peer_is_a_fault(parameters: dict[str, str | None]) -> Non
     [
         ("Ok: queued as Q1; backlog default=3 room=0,250,1500", Credit(3, 0, 0.25, 1.5)),
         ("Ok: queued as Q1; backlog default=3 room=7", None),
+        (
+            "Ok; backlog a=3 room=1,0,0 line=9,1,2,0,0,7,0,0,0",
+            Credit(3, 1, 0, 0, LineLoad(9, (0, 0, 7, 0, 0, 0), 1), 2),
+        ),
+        ("Ok; backlog a=3 room=1,0,0 line=0,1,2,0,0,7,0,0,0", Credit(3, 1)),
+        ("Ok; backlog a=3 room=1,0,0 line=9,1,2", Credit(3, 1)),
         ("Ok: queued as Q1", None),
         ("Ok; backlog a=b =3", None),
         ("Ok; backlog a=99999999999999", None),
@@ -136,4 +144,8 @@ def test_credit_is_parsed_from_a_reply(text: str, expected: Credit | None) -> No
 def test_any_credit_survives_encoding_and_no_text_raises(numbers: tuple[int, ...], text: str) -> None:
     room = Credit(numbers[0], numbers[1], numbers[2] / 8, numbers[3] / 8)
     assert parse_credit("Ok" + describe_credit("mx:a.example", room)) == room
+    narrow = Credit(1, 1, line=LineLoad(1 + numbers[0], (*numbers, 0, 0), numbers[1]), waiting_class=2)
+    assert parse_credit("Ok" + describe_credit("default", narrow)) == narrow
+    assert strip_credit("Ok" + describe_credit("default", narrow)) == "Ok"
     parse_credit(f"Ok; backlog a=1 room={text}")
+    parse_credit(f"Ok; backlog a=1 room=1,0,0 line={text}")

@@ -10,6 +10,7 @@ from router.decision import OutcomeKind
 from router.reading import Step
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.connection.reply_stream import ReplyStream
+from smtp_edge.core.send.connection.tcp_state import TcpState
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.core.send.transaction import driver, pipelines
 from tests.support.parts.clients import build_client
@@ -199,9 +200,9 @@ async def test_a_host_whose_packets_vanish_is_left_before_the_dot_but_not_after_
 ) -> None:
     await talk.follow()
     (ahead, _) = talk.client._transactions
-    assert ahead.connection.stream.count_retransmissions() == 0
+    assert ahead.connection.stream.read_tcp_state().retransmissions == 0
     monkeypatch.setattr(driver, "VANISHED_S", 0.0)
-    monkeypatch.setattr(ReplyStream, "count_retransmissions", lambda _self: 2)
+    monkeypatch.setattr(ReplyStream, "read_tcp_state", lambda _self: TcpState(retransmissions=2))
     assert await talk.kinds("b") == [OutcomeKind.TIMEOUT]
     talk.say("250 A")
     assert await talk.kinds("a") == [ACCEPTED]
