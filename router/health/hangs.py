@@ -28,6 +28,8 @@ from gossip.linkstate import HangReport
 from router.pause import Pause
 from router.reading import Step
 
+PROBED_STEPS = frozenset({Step.CONNECT, Step.GREETING, Step.EHLO, Step.STARTTLS, Step.AUTH})
+"""The steps that a probe has in common with a message."""
 STEPS_BEFORE_DOT = frozenset({Step.MAIL, Step.RCPT, Step.DATA, Step.MAIL_DATA})
 """The steps at which a message can cause a hang without risking a duplicate. With pipelining, MAIL can await RCPT."""
 UNANSWERED_MIN = 2
@@ -299,6 +301,15 @@ class HangDetector:
         """Let the next message test the ejected hop, because the hop may have recovered."""
         self._pause.end(now)
         self._next_test_at = min(self._next_test_at, now)
+
+    def note_probe(self, began: float, now: float) -> None:
+        """Record that the ejected hop has answered a probe. A test is due if that is a sign of recovery.
+
+        It is none if the probe has overlapped the unanswered mail without meeting its step, as after a slow EHLO. The
+        test would fail, and double the pause.
+        """
+        if began >= self._ejected_at or self.step in PROBED_STEPS:
+            self.make_test_due(now)
 
     def _readmit(self, now: float) -> None:
         """Use a hop again that seemed to hang. Until `forget` is called, one more hang takes it out for longer."""

@@ -229,3 +229,11 @@ def test_the_last_working_host_gets_its_full_window(mesh):
         mesh.hang(host, "rcpt", delay_s=8, since=BEGINS)
     mesh.run(40)
     assert count_late(mesh, 25) == 0
+
+
+@pytest.mark.slow
+def test_a_probe_with_a_slow_ehlo_does_not_prolong_the_pause_after_a_hang(mesh):
+    declare(mesh, rate_mps=1, slow_steps={"ehlo": 5})
+    mesh.hang("main", "mail", since=15, until=35, delay_s=1e6)
+    mesh.run(75)
+    assert mesh.shares(since=68) == {"main": 1, "backup": 0}
