@@ -359,6 +359,7 @@ class Keeper:
                 raise
             for receipt in await self._report_taken(owner, taken, replica.db.state.heir_name):
                 receipt.blank = has_no_records or replica.db.state.restored
+                receipt.joins_fragments = True
                 yield receipt
             async for part in parts:
                 if part.taken_noted:  # the owner has applied the report, so no witness needs to know

@@ -1,12 +1,13 @@
 """Encodes a batch of changes as gRPC messages (`pb.Part`) of limited size, for the keeper.
 
-A *part* is one frame of a session's stream. A *piece* is a chunk of one message's mail data within a part.
+A *part* is one frame of a session's stream. A *piece* is a chunk of one message's mail data within a part. On a
+narrow line, a piece is sent in several *fragments*, which the keeper joins before it stores the piece.
 """
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
+from typing import NamedTuple
 
 from smtp_edge.features.copies.capture import CopiedMessage, LineagePosition, QueueChanges
 from smtpmesh.copies.v1 import copies_pb2 as pb
@@ -18,6 +19,38 @@ Pieces replace those of an earlier copy one by one, so all releases must agree o
 """
 
 
+class _Fragment(NamedTuple):
+    """The mail data between two offsets that lie in one piece."""
+
+    start: int
+    end: int
+    content: bytes
+
+
+class Fragments:
+    """The beginnings of the pieces that a keeper is receiving in one session, one at most for each message.
+
+    They stay in memory, because a stored piece may belong to a complete copy from an earlier session.
+    """
+
+    def __init__(self) -> None:
+        self._begun: dict[str, bytes] = {}
+
+    def join(self, part: pb.Part) -> list[tuple[str, int, bytes]]:
+        """Return the queue id, number and content of each piece that a part completes."""
+        complete = []
+        for piece in part.pieces:
+            content = self._begun.pop(piece.queue_id, b"")[: piece.offset] + piece.content
+            if piece.more:
+                self._begun[piece.queue_id] = content
+            else:
+                complete.append((piece.queue_id, piece.number, content))
+        if self._begun:
+            for queue_id in part.ended:
+                self._begun.pop(queue_id, None)
+        return complete
+
+
 async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncIterator[pb.Part]:
     """Encode the changes of a transaction as gRPC messages of about `PART_BYTES`. Only the last carries `number`.
 
@@ -26,16 +59,21 @@ async def build_parts(number: int, changes: QueueChanges, spool: Path) -> AsyncI
     part = pb.Part()
     size_bytes = 0
     for message in changes.messages:
-        count = message.first_piece
+        is_whole = message.start == message.size_bytes
         async for piece in _read_pieces(message, spool):
-            if size_bytes + len(piece) > PART_BYTES and size_bytes:
+            piece_bytes = len(piece.content)
+            if size_bytes + piece_bytes > PART_BYTES and size_bytes:
                 yield part
                 part = pb.Part()
                 size_bytes = 0
-            part.pieces.add(queue_id=message.queue_id, number=count, content=piece)
-            size_bytes += len(piece)
-            count += 1
-        if message.end_piece is None and count * PART_BYTES >= message.size_bytes:
+            number_in_message, offset = divmod(piece.start, PART_BYTES)
+            is_whole = piece.end == message.size_bytes
+            more = not is_whole and piece.end % PART_BYTES > 0
+            part.pieces.add(
+                queue_id=message.queue_id, number=number_in_message, content=piece.content, offset=offset, more=more
+            )
+            size_bytes += piece_bytes
+        if is_whole:
             part.messages.add(queue_id=message.queue_id, columns=message.columns, header_bytes=message.header_bytes)
             size_bytes += len(message.columns)
     for queue_id, delivery_number, columns in changes.deliveries:
@@ -75,25 +113,28 @@ def decode_lineage(marks: Iterable[pb.Mark]) -> tuple[LineagePosition, ...]:
     return tuple(LineagePosition(mark.start, mark.stored) for mark in marks)
 
 
-async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[bytes]:
-    """Yield those pieces of a message's mail data that are to be sent.
+async def _read_pieces(message: CopiedMessage, spool: Path) -> AsyncIterator[_Fragment]:
+    """Yield the mail data of a message that is to be sent, divided where a piece ends.
 
     Ends early if the spool file is gone. The message has then ended, and a later commit tells the keeper so.
     """
-    pieces_count = math.ceil(message.size_bytes / PART_BYTES)
-    for number in range(message.first_piece, pieces_count if message.end_piece is None else message.end_piece):
-        start = number * PART_BYTES
-        if not message.spool:
-            yield message.content[start : start + PART_BYTES]
-            continue
-        try:
-            yield await asyncio.to_thread(_read_piece, spool / message.spool, start)
-        except FileNotFoundError:
-            return
+    start = message.start
+    last = message.size_bytes if message.end is None else message.end
+    while start < last:
+        end = min(last, start - start % PART_BYTES + PART_BYTES)
+        if message.spool:
+            try:
+                content = await asyncio.to_thread(_read_piece, spool / message.spool, start, end)
+            except FileNotFoundError:
+                return
+        else:
+            content = message.content[start:end]
+        yield _Fragment(start, end, content)
+        start = end
 
 
-def _read_piece(path: Path, start: int) -> bytes:
+def _read_piece(path: Path, start: int, end: int) -> bytes:
     """Read one piece. The file does not stay open, because the caller may be cancelled at any time."""
     with path.open("rb") as file:
         file.seek(start)
-        return file.read(PART_BYTES)
+        return file.read(end - start)

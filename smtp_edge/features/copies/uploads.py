@@ -5,14 +5,13 @@ with the last piece. The keeper has a copy only from then on, because it ignores
 changes keep their order. That includes later changes of the message's deliveries, of which the keeper may have a copy
 from an earlier session.
 
-Each batch has two budgets of `PART_BYTES`. The first goes to the messages that it can complete. The second goes in
-turns to the oldest uploads and to those for which a client waits, so that neither kind can starve the other.
+Each batch has two equal budgets (batch_budget.py). The first goes to the messages that it can complete. The second goes
+in turns to the oldest uploads and to those for which a client waits, so that neither kind can starve the other.
 """
 
 from collections.abc import Callable, Container, Iterable, Set
 from dataclasses import dataclass, field, replace
 
-from smtp_edge.features.copies import parts
 from smtp_edge.features.copies.capture import CopiedMessage, QueueChanges
 
 COUNT_MAX = 1000
@@ -28,14 +27,14 @@ class _Upload:
     message: CopiedMessage
     deliveries: dict[int, str] = field(default_factory=dict)
     notes: str = ""
-    sent_pieces: int = 0
+    sent_bytes: int = 0
     is_done: bool = False
     """True if the batch that is not acknowledged yet completes or ends the message."""
     waiters: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
     def remaining_bytes(self) -> int:
-        return self.message.size_bytes - self.sent_pieces * parts.PART_BYTES
+        return self.message.size_bytes - self.sent_bytes
 
 
 class Uploads:
@@ -57,19 +56,19 @@ class Uploads:
         memory_bytes = sum(len(upload.message.content) for upload in self._uploads.values())
         return len(self._uploads) > COUNT_MAX or memory_bytes > MEMORY_BYTES_MAX
 
-    def plan_batch(self, changes: QueueChanges, awaited: Container[str]) -> QueueChanges:
+    def plan_batch(self, changes: QueueChanges, awaited: Container[str], budget_bytes: int) -> QueueChanges:
         """Add the changes of the next commits, and return what the next batch contains.
 
         `awaited` are the queue ids of messages whose clients wait.
         """
-        if not self._uploads and sum(message.size_bytes for message in changes.messages) <= parts.PART_BYTES:
+        if not self._uploads and sum(message.size_bytes for message in changes.messages) <= budget_bytes:
             return changes
         self._add(changes)
         if changes.ends_sync:  # the keeper then deletes the copies of earlier sessions, with all pieces of the same ids
             for upload in self._uploads.values():
-                upload.sent_pieces = 0
-        messages = self._take_pieces(awaited, ends_sync=changes.ends_sync)
-        finished_rows = _list_rows(self._uploads[message.queue_id] for message in messages if message.end_piece is None)
+                upload.sent_bytes = 0
+        messages = self._take_pieces(awaited, budget_bytes, ends_sync=changes.ends_sync)
+        finished_rows = _list_rows(self._uploads[message.queue_id] for message in messages if message.end is None)
         complete = {message.queue_id for message in finished_rows.messages}
         return replace(
             changes,
@@ -94,7 +93,7 @@ class Uploads:
     def restart(self) -> QueueChanges:
         """Begin all uploads again for a new session, and return their rows, which its first batch has to begin with."""
         for upload in self._uploads.values():
-            upload.sent_pieces = 0
+            upload.sent_bytes = 0
             upload.is_done = False
         return _list_rows(self._uploads.values())
 
@@ -109,7 +108,7 @@ class Uploads:
         for message in changes.messages:
             upload = self._uploads.setdefault(message.queue_id, _Upload(message))
             if message.spool != upload.message.spool:
-                upload.sent_pieces = 0
+                upload.sent_bytes = 0
             upload.message = message
             upload.deliveries = {}
         for queue_id, delivery_number, columns in changes.deliveries:
@@ -121,55 +120,55 @@ class Uploads:
         for queue_id in self._uploads.keys() & changes.ended:
             self._uploads[queue_id].is_done = True
 
-    def _take_pieces(self, awaited: Container[str], *, ends_sync: bool) -> list[CopiedMessage]:
+    def _take_pieces(self, awaited: Container[str], budget_bytes: int, *, ends_sync: bool) -> list[CopiedMessage]:
         """Spend the two budgets of a batch, and record the chosen pieces as sent."""
 
         def is_background(upload: _Upload) -> bool:
             return not upload.waiters and upload.message.queue_id not in awaited
 
         smallest_first = sorted(self._list_open(), key=lambda item: (is_background(item), item.remaining_bytes))
-        messages = _complete_small(smallest_first)
+        messages = _complete_small(smallest_first, budget_bytes)
         self._prefers_awaited = not self._prefers_awaited
         if not ends_sync:
             still_open = self._list_open()  # the oldest first, without those that were just completed
             if self._prefers_awaited:
                 still_open.sort(key=is_background)
-            messages += _take_next_pieces(still_open)
+            messages += _take_next_pieces(still_open, budget_bytes)
         return messages
 
     def _list_open(self) -> list[_Upload]:
         return [upload for upload in self._uploads.values() if not upload.is_done]
 
 
-def _complete_small(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
+def _complete_small(uploads: Iterable[_Upload], budget_bytes: int) -> list[CopiedMessage]:
     """Complete those uploads whose remaining data fits into one budget, and return that data."""
     messages = []
-    room_bytes = parts.PART_BYTES
+    room_bytes = budget_bytes
     for upload in uploads:
         if upload.remaining_bytes <= room_bytes:
             room_bytes -= upload.remaining_bytes
-            messages.append(_take_piece(upload))
+            messages.append(_take_piece(upload, budget_bytes))
     return messages
 
 
-def _take_next_pieces(uploads: Iterable[_Upload]) -> list[CopiedMessage]:
+def _take_next_pieces(uploads: Iterable[_Upload], budget_bytes: int) -> list[CopiedMessage]:
     """Return the next piece of each upload, for as long as they fit into one budget."""
     messages = []
-    room_bytes = parts.PART_BYTES
+    room_bytes = budget_bytes
     for upload in uploads:
-        room_bytes -= min(upload.remaining_bytes, parts.PART_BYTES)
+        room_bytes -= min(upload.remaining_bytes, budget_bytes)
         if room_bytes < 0:
             break
-        messages.append(_take_piece(upload))
+        messages.append(_take_piece(upload, budget_bytes))
     return messages
 
 
-def _take_piece(upload: _Upload) -> CopiedMessage:
-    """Return the message with only its next piece, and record that this piece is sent."""
-    first_piece = upload.sent_pieces
-    upload.is_done = upload.remaining_bytes <= parts.PART_BYTES
-    upload.sent_pieces += 1
-    return replace(upload.message, first_piece=first_piece, end_piece=None if upload.is_done else upload.sent_pieces)
+def _take_piece(upload: _Upload, size_bytes_max: int) -> CopiedMessage:
+    """Return the message with only its next bytes, and record that these are sent."""
+    start = upload.sent_bytes
+    upload.is_done = upload.remaining_bytes <= size_bytes_max
+    upload.sent_bytes += min(upload.remaining_bytes, size_bytes_max)
+    return replace(upload.message, start=start, end=None if upload.is_done else upload.sent_bytes)
 
 
 def _list_rows(uploads: Iterable[_Upload]) -> QueueChanges:

@@ -112,6 +112,8 @@ BANDWIDTHS_MBPS = (2.0, math.inf)
 SIZES = {
     "core.queue.cut_through.LARGE_BYTES": PIECE_BYTES,
     "core.queue.sql.sets.SMALL_BYTES": PIECE_BYTES,
+    "features.copies.batch_budget.BYTES_MIN": PIECE_BYTES // 5,
+    "features.copies.batch_budget.TRANSFER_S": 0.005,
     "features.copies.capture.PAGE_BYTES": 2 * PIECE_BYTES,
     "features.copies.kept_queue.STEP_BYTES": 8 * PIECE_BYTES,
     "features.copies.parts.PART_BYTES": PIECE_BYTES,

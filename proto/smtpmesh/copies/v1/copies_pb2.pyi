@@ -184,19 +184,27 @@ class Piece(_message.Message):
     QUEUE_ID_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     number: _builtins.int
     content: _builtins.bytes
+    offset: _builtins.int
+    """above 0: this fragment follows so many bytes of the piece, which earlier parts have brought"""
+    more: _builtins.bool
+    """a further fragment follows; only for a keeper that joins fragments"""
     def __init__(
         self,
         *,
         queue_id: _builtins.str = ...,
         number: _builtins.int = ...,
         content: _builtins.bytes = ...,
+        offset: _builtins.int = ...,
+        more: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "number", b"number", "queue_id", b"queue_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "more", b"more", "number", b"number", "offset", b"offset", "queue_id", b"queue_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -263,6 +271,7 @@ class Receipt(_message.Message):
     ADOPTIONS_FIELD_NUMBER: _builtins.int
     HEIR_FIELD_NUMBER: _builtins.int
     BLANK_FIELD_NUMBER: _builtins.int
+    JOINS_FRAGMENTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """of the group that is on disk; 0: the answer to the opening, perhaps in several receipts"""
     more: _builtins.bool
@@ -271,6 +280,8 @@ class Receipt(_message.Message):
     """name of the node that has the taken messages, if the answering one is only a witness"""
     blank: _builtins.bool
     """in an answer to the opening: the keeper knew nothing of this queue before, or only from a backup"""
+    joins_fragments: _builtins.bool
+    """in an answer to the opening: a piece may be sent in several fragments"""
     @_builtins.property
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in an answer to the opening: messages that the keeper has taken over"""
@@ -288,10 +299,11 @@ class Receipt(_message.Message):
         adoptions: _abc.Iterable[_builtins.int] | None = ...,
         heir: _builtins.str = ...,
         blank: _builtins.bool = ...,
+        joins_fragments: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "blank", b"blank", "heir", b"heir", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "blank", b"blank", "heir", b"heir", "joins_fragments", b"joins_fragments", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

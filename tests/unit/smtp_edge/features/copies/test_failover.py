@@ -1067,6 +1067,16 @@ def test_small_mail_passes_a_large_message_whose_client_waits_for_the_whole_copy
     assert site.deliver() == [1]
 
 
+def test_small_mail_passes_a_large_message_quickly_even_on_a_narrow_line(build: Callable[..., Site]) -> None:
+    site = build(bandwidth_mbps=2)
+    keeper = site.relays[site.keeper_of("a")]
+    site.mesh.send("a", ["large@example.test"], size_bytes=2_500_000)
+    site.mesh.run(1)
+    assert max(measure_small(site, "a") for _ in range(5)) < 1.5
+    site.until(lambda: site.mesh.accepted == 6)
+    assert 2_500_000 < site.relays["a"].node.copies.feed.sent_bytes[keeper.node_id] < 2_550_000
+
+
 def test_a_large_message_goes_to_the_next_keeper_if_the_first_dies_in_the_middle(build: Callable[..., Site]) -> None:
     site = build("abcd", bandwidth_mbps=10)
     first = site.keeper_of("a")

@@ -338,7 +338,7 @@ def test_a_client_also_waits_for_the_last_piece_of_its_message() -> None:
         owner.add(changes)
         if number == 1:
             owner.when_acked(kept.append, "a")
-        owner.plan_batch(changes)
+        owner.plan_batch(changes, 1024 * 1024)
         owner.note_ack(B, number, now=1)
         changes = QueueChanges()
     assert kept == [True]

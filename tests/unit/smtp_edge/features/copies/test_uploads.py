@@ -36,7 +36,9 @@ def list_batches(uploads: Uploads, changes: QueueChanges, awaited: str = "") -> 
     """Send batches until no upload is left, and return the names of the messages that have a piece in each."""
     batches = []
     while changes or uploads.queue_ids:
-        batches.append("".join(message.queue_id for message in uploads.plan_batch(changes, awaited).messages))
+        batches.append(
+            "".join(message.queue_id for message in uploads.plan_batch(changes, awaited, PIECE_BYTES).messages)
+        )
         uploads.note_ack()
         changes = QueueChanges()
     return batches
@@ -44,7 +46,7 @@ def list_batches(uploads: Uploads, changes: QueueChanges, awaited: str = "") -> 
 
 def test_small_mail_is_sent_as_it_comes() -> None:
     changes = store(a=4, b=6)
-    assert Uploads().plan_batch(changes, ()) is changes
+    assert Uploads().plan_batch(changes, (), PIECE_BYTES) is changes
 
 
 def test_small_messages_pass_a_large_one_and_those_with_a_client_come_first() -> None:
@@ -59,10 +61,10 @@ def test_a_backlog_and_a_large_message_with_a_client_take_turns() -> None:
 def test_a_client_waits_for_the_confirmation_of_the_last_piece(is_kept: bool) -> None:
     uploads = Uploads()
     results: list[bool] = []
-    uploads.plan_batch(store(a=11), ())
+    uploads.plan_batch(store(a=11), (), PIECE_BYTES)
     uploads.when_done("a", results.append)
     uploads.note_ack()
-    uploads.plan_batch(QueueChanges(), ())
+    uploads.plan_batch(QueueChanges(), (), PIECE_BYTES)
     assert results == []
     (uploads.note_ack if is_kept else uploads.abandon)()
     assert (results, len(uploads.queue_ids)) == ([is_kept], 0)
@@ -70,27 +72,29 @@ def test_a_client_waits_for_the_confirmation_of_the_last_piece(is_kept: bool) ->
 
 def test_a_client_that_waits_for_an_upload_gives_it_a_turn() -> None:
     uploads = Uploads()
-    uploads.plan_batch(store(a=50, b=50), ())
+    uploads.plan_batch(store(a=50, b=50), (), PIECE_BYTES)
     uploads.when_done("b", lambda _: None)
-    assert "".join(uploads.plan_batch(QueueChanges(), ()).messages[0].queue_id for _ in range(2)) == "ab"
+    assert "".join(uploads.plan_batch(QueueChanges(), (), PIECE_BYTES).messages[0].queue_id for _ in range(2)) == "ab"
 
 
-def test_a_new_session_begins_each_upload_with_its_first_piece() -> None:
+def test_a_new_session_begins_each_upload_with_its_start() -> None:
     uploads = Uploads()
-    uploads.plan_batch(store(a=30), ())
-    assert [message.first_piece for message in uploads.plan_batch(uploads.restart(), ()).messages] == [0]
+    uploads.plan_batch(store(a=30), (), PIECE_BYTES)
+    assert [message.start for message in uploads.plan_batch(uploads.restart(), (), PIECE_BYTES).messages] == [0]
 
 
-@pytest.mark.parametrize(("spool", "first_piece"), [("m", 1), ("a", 0), ("z", 0)])
-def test_an_upload_begins_again_if_its_message_comes_with_another_file(spool: str, first_piece: int) -> None:
+@pytest.mark.parametrize(("spool", "start"), [("m", 10), ("a", 0), ("z", 0)])
+def test_an_upload_begins_again_if_its_message_comes_with_another_file(spool: str, start: int) -> None:
     uploads = Uploads()
     message = replace(build_message("a", bytes(50)), spool="m")
-    uploads.plan_batch(QueueChanges([message]), ())
-    assert uploads.plan_batch(QueueChanges([replace(message, spool=spool)]), ()).messages[0].first_piece == first_piece
+    uploads.plan_batch(QueueChanges([message]), (), PIECE_BYTES)
+    assert uploads.plan_batch(QueueChanges([replace(message, spool=spool)]), (), PIECE_BYTES).messages[0].start == start
 
 
 def test_the_rows_of_a_message_that_a_batch_completes_are_sent_once() -> None:
-    batch = Uploads().plan_batch(QueueChanges(store(a=5, b=30).messages, [("a", 0, "{}")], [("a", "[]")]), ())
+    batch = Uploads().plan_batch(
+        QueueChanges(store(a=5, b=30).messages, [("a", 0, "{}")], [("a", "[]")]), (), PIECE_BYTES
+    )
     assert (batch.deliveries, batch.histories) == ([("a", 0, "{}")], [("a", "[]")])
 
 
@@ -101,7 +105,7 @@ def test_work_in_bulk_pauses_when_too_many_messages_or_bytes_wait() -> None:
         (store(**{str(number): 11 for number in range(1001)}), True),
     ):
         uploads = Uploads()
-        uploads.plan_batch(changes, ())
+        uploads.plan_batch(changes, (), PIECE_BYTES)
         assert uploads.is_full == is_full
 
 
@@ -139,9 +143,12 @@ async def test_a_keeper_never_has_a_partial_copy_and_in_the_end_has_all(tmp_path
     uploads = Uploads()
 
     async def send(changes: QueueChanges) -> None:
-        batch = uploads.plan_batch(changes, rng.sample("abcde", 2))
+        budget_bytes = rng.randint(3, PIECE_BYTES) if seed % 3 else PIECE_BYTES
+        batch = uploads.plan_batch(changes, rng.sample("abcde", 2), budget_bytes)
         parts = [part async for part in build_parts(1, batch, tmp_path)]
-        assert sum(len(piece.content) for part in parts for piece in part.pieces) <= 2 * PIECE_BYTES
+        assert sum(len(piece.content) for part in parts for piece in part.pieces) <= 2 * budget_bytes
+        has_fragments = any(piece.offset or piece.more for part in parts for piece in part.pieces)
+        assert seed % 3 or not has_fragments, "a keeper of 0.13.0 would store a fragment as a whole piece"
         for part in parts:
             kept.apply_part(opening, part)
         uploads.note_ack()
