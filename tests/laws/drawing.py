@@ -15,6 +15,7 @@ from tests.laws.setups import (
     Fault,
     Habit,
     Interruption,
+    Lines,
     Message,
     Provider,
     Setup,
@@ -32,6 +33,9 @@ LONG_FAULT_S = (180, 180, 360, 600)
 """When a long fault ends. By then the pauses between retries are far longer than any law allows."""
 BUSY_S = 40
 """The time for which clients submit more mail than the main provider takes, if they do."""
+BANDWIDTHS_MBPS = (2, 5, 20)
+ATTACHMENT_S = (0.5, 1.5)
+"""The bounds on the time that an attachment needs on the narrowest line."""
 HANG_STAGES = ("greeting", "ehlo", "auth", "mail", "rcpt", "data", *["dot"] * 6)
 HABITS = (Habit.SLOW_TAIL, Habit.SLOW_EHLO, Habit.SLOW_RCPT, Habit.SHORT_SESSIONS, Habit.FILTERS_SPAM, *HIDDEN_RATES)
 NODE_TROUBLES = (Trouble.CUT_OFF, Trouble.DEAD_NODE)
@@ -304,6 +308,16 @@ class Drawing:
         again = replace(fault, since=fault.since + MAIL_S / 2, until=fault.until + MAIL_S / 2)
         recurs = self._is_wide and again.since > fault.until and self._happens(0.5)
         return [fault, again] if recurs else [fault]
+
+
+def add_lines(pair: Pair, seed: str) -> Pair:
+    """Give both set-ups the same lines, which attachments fill now and then, but not for long."""
+    rng = random.Random(f"lines {seed}")
+    uplinks_mbps = tuple(rng.choice(BANDWIDTHS_MBPS) for _ in NODES)
+    peers_mbps = rng.choice(BANDWIDTHS_MBPS)
+    attachment_bytes = int(min(*uplinks_mbps, peers_mbps) * 1e6 / 8 * rng.uniform(*ATTACHMENT_S))
+    lines = Lines(uplinks_mbps, peers_mbps, attachment_bytes, rng.choice([0.05, 0.1]))
+    return Pair(replace(pair.base, lines=lines), replace(pair.changed, lines=lines))
 
 
 def draw_setup(seed: int) -> Setup:

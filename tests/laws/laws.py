@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from tests.laws import causes, hard_days, ordinary_days, rates
 from tests.laws.attempts import watch_attempts
-from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, find_end_of_faults
+from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, add_lines, find_end_of_faults
 from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
 from tests.laws.playing import DRAIN_MAX_S, Run, list_good_bounces, play
 from tests.laws.setups import Message, Trouble
@@ -60,6 +60,9 @@ MESH_SEEDS = 4
 """One seed in so many of the law `node` draws a mesh behind a firewall."""
 DIRECT_SEEDS = 8
 """One in so many, among the other seeds, draws such a mesh with mail for MX hosts."""
+LINES_SEEDS = 7
+LINES_REMAINDER = 4
+"""A seed with this remainder by `LINES_SEEDS` also draws bandwidths and sizes. That costs more CPU time."""
 ORDINARY = "ordinary"
 """The name of the check that has absolute bars, and compares no pair."""
 BOUNCES = "bounces"
@@ -105,6 +108,8 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
     if name == "node" and seed % DIRECT_SEEDS == DIRECT_SEEDS - 2:
         draw = Drawing.direct_mesh
     pair = draw(Drawing(f"{name} {seed}", troubles, is_wide=seed >= WIDE_SEED_MIN))
+    if seed >= WIDE_SEED_MIN and seed % LINES_SEEDS == LINES_REMAINDER:
+        pair = add_lines(pair, f"{name} {seed}")
     try:
         return judge_waiting(law, pair, seed) if name == "waiting" else judge(law, pair, seed)
     except Exception:

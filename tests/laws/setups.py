@@ -9,6 +9,8 @@ NODES = "abc"
 COMMON_SENDER = "noreply"
 TAGGED_SENDER = "news+reader{}=news.test"
 """A sender with an address of its own for each message (VERP)."""
+TEXT_BYTES = (2000, 20_000)
+"""The bounds on the size of a message without an attachment."""
 Tier = Literal["equal", "costlier", "backup"]
 Preset = Literal["plain", "ses", "m365"]
 Chooser = Literal["route", "table", "sink"]
@@ -197,6 +199,31 @@ class Interruption:
         return f"at {self.at:g} s, node {self.node} {self.change}"
 
 
+@dataclass(frozen=True)
+class Lines:
+    """The bandwidths of a cluster, and the sizes of its mail."""
+
+    uplinks_mbps: tuple[float, ...]
+    """From each node to all providers together."""
+    peers_mbps: float
+    """From each node to each other one."""
+    attachment_bytes: int
+    attachment_share: float
+    """The part of the mail that has an attachment, apart from codes and news."""
+
+    def __str__(self) -> str:
+        uplinks = ", ".join(f"{mbps:g}" for mbps in self.uplinks_mbps)
+        attachments = f"{self.attachment_share:.0%} of the mail has {self.attachment_bytes // 1000} kB"
+        return f"lines: {uplinks} Mbit/s to the providers, {self.peers_mbps:g} between nodes; {attachments}"
+
+    def draw_size_bytes(self, message: Message) -> int:
+        """Return the size of a message, which is the same in all set-ups that have its stream."""
+        rng = random.Random(f"size {message.stream.name} {message.at}")
+        if message.stream.name not in ("codes", "news") and rng.random() < self.attachment_share:
+            return self.attachment_bytes
+        return rng.randint(*TEXT_BYTES)
+
+
 class Message(NamedTuple):
     """One message. It is the same in all set-ups that have its stream."""
 
@@ -216,10 +243,12 @@ class Setup:
     interruptions: tuple[Interruption, ...] = ()
     firewall: Firewall | None = None
     """With a firewall, all nodes have all providers but reach only their own, and each reaches only its neighbours."""
+    lines: Lines | None = None
+    """Without them, bytes take no time."""
 
     def describe(self) -> list[str]:
         senders = "one sender" if self.has_one_sender else "several senders"
-        parts = (*self.providers, *self.streams, *self.faults, *self.interruptions)
+        parts = (*self.providers, *self.streams, *self.faults, *self.interruptions, *filter(None, [self.lines]))
         row = f" in a row, behind a firewall that {self.firewall}" if self.firewall else ""
         return [f"nodes: {self.nodes}{row}", *map(str, parts), senders]
 

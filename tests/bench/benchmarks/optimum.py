@@ -20,11 +20,16 @@ that there is a choice of hosts. `--no-tiers` leaves out the costs, the shares, 
     light    the delivered mail, divided by the submitted mail
     shares   the mail of the host that is furthest behind its share, divided by what it is promised and can take
 
-The last two runs, `mesh`, repeat the first two behind a firewall. It closes most links between the relays, for gossip
+The next two runs, `mesh`, repeat the first two behind a firewall. It closes most links between the relays, for gossip
 too, and all relays have all hosts in their configuration. The names of these phases begin with `mesh`.
 
 Each phase then also has a score `cost`: the cost of a message in the cheapest of the maximum flows that keep the
 shares, divided by the cost that was paid. It exceeds 1 if the dear hosts got less than that flow gives them.
+
+The run `lines` has a cluster of its own, with up to eight relays, whose links and uplinks have 1 to 20 Mbit/s. It has
+no tiers, and a firewall if the seed is even. Its messages have a tenth to four times their mean size.
+
+    lines    as `calm`, but in bytes; the optimum does not sort the mail by size, so a router can exceed it
 
 The worst tenth is the mean of the lowest tenth of the seeds. Reply times vary, so a score can exceed 1 slightly. Rate
 limits count in full, although relays keep a margin of 6 %. Mail is stranded if it is still queued after 45 s in which
@@ -47,7 +52,9 @@ from dataclasses import dataclass, replace
 from smtp_edge.simulation import Mesh
 from tests.bench.benchmarks.routing_evidence import ACCURATE_S, STALE_NOISE, STALE_S
 from tests.bench.lab.figures import table
-from tests.bench.lab.layouts import INTACT, Damage, Layout, Supply, add_firewall, draw_layout
+from tests.bench.lab.layouts import INTACT, Damage, Layout, Supply, add_firewall, draw_layout, draw_layout_with_lines
+from tests.bench.lab.lines.plans import count_bytes
+from tests.bench.lab.lines.simulated import UploadLog
 from tests.bench.lab.meshes import domain_of
 from tests.bench.lab.runs import hush
 
@@ -56,6 +63,9 @@ SUBMISSION_S = 0.5
 """The time in which clients submit a whole burst."""
 STRANDED_S = 45.0
 SLOW_SPEED_MAX = 0.3
+SIZE_FACTORS = (0.1, 0.1, 0.4, 0.4, 1, 4)
+"""The sizes in the run `lines`, as multiples of their mean."""
+GOOD_SHARE = 0.85
 FAILURES = ("lost", "bounced", "stranded")
 
 
@@ -180,15 +190,43 @@ def play_mesh(trial: Trial) -> Result:
     return scores, overload_counts + burst_counts
 
 
+def play_lines(trial: Trial) -> Result:
+    """Overload a cluster that has both narrow lines and hosts with limits."""
+    layout = draw_layout_with_lines(trial.seed, trial.route_count)
+    rng = random.Random(f"overload of lines {trial.seed}")
+    entries, full_load = _draw_load(layout, rng)
+    since = 1.5 * trial.timing.calm[0]
+    until = since + trial.timing.healed[1]
+    with _open_mesh(trial, layout) as mesh:
+        supply: dict[tuple[str, str], float] = dict.fromkeys(itertools.product(layout.sites, layout.routes), 0.0)
+        for (relay, route), mps in full_load.items():
+            for at, factor in _draw_mail(rng, OVERLOAD * mps, until):
+                mesh.send(relay, f"reader@{domain_of(route)}", size_bytes=int(factor * layout.size_bytes), at=at)
+                supply[relay, route] += factor if at > since else 0
+        log = UploadLog(mesh)
+        log.run(since)
+        for name, relay in mesh.relays.items():
+            for claim in relay.unfinished():
+                supply[name, claim.delivery.class_id] += claim.entry.data.size_bytes / layout.size_bytes
+        log.run(until - since)
+        counts = _finish(mesh)
+        best_bytes = layout.compute_most_mail(supply, until - since) * layout.size_bytes
+        delivered_bytes = count_bytes(log.list_arrivals(), since, until)
+        rates = f"{delivered_bytes * 8e-6 / (until - since):.1f} of {best_bytes * 8e-6 / (until - since):.1f} Mbit/s"
+        remark = f"{layout}; mail of {layout.size_bytes // 1000} kB at {' '.join(entries)}; {rates}"
+        return [Score(trial.seed, "lines", delivered_bytes / best_bytes, remark)], counts
+
+
 def summarize(scores: Sequence[Score], counts: Counter[str]) -> str:
     """Return the table of the phases, and a line with the totals."""
-    rows = [["phase", "median", "worst tenth", "worst seeds"]]
+    rows = [["phase", "median", "worst tenth", "worst seeds", f"at least {GOOD_SHARE}"]]
     for phase in dict.fromkeys(score.phase for score in scores):
         ranked = sorted((score.share, score.seed) for score in scores if score.phase == phase)
         shares = [share for share, _ in ranked]
         tenth = statistics.mean(shares[: math.ceil(len(shares) / 10)])
         worst = ", ".join(f"{seed} ({share:.2f})" for share, seed in ranked[:3])
-        rows.append([phase, f"{statistics.median(shares):.2f}", f"{tenth:.2f}", worst])
+        good = f"{sum(share >= GOOD_SHARE for share in shares)} of {len(shares)}"
+        rows.append([phase, f"{statistics.median(shares):.2f}", f"{tenth:.2f}", worst, good])
     return f"{table(rows)}\n{_describe(counts)}"
 
 
@@ -202,7 +240,13 @@ def parse_seeds(text: str) -> range:
 
 def main() -> int:
     """Play the seeds, print each score and a summary, and return the exit code."""
-    plays = {"overload": play_overload, "burst": play_burst, "light": play_light, "mesh": play_mesh}
+    plays = {
+        "overload": play_overload,
+        "burst": play_burst,
+        "light": play_light,
+        "mesh": play_mesh,
+        "lines": play_lines,
+    }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=parse_seeds, default="1-12", help="one seed, or FIRST-LAST")
     parser.add_argument("--only", choices=list(plays), help="leave the other runs out")
@@ -247,6 +291,17 @@ def _draw_load(layout: Layout, rng: random.Random) -> tuple[list[str], Supply]:
     entries = rng.sample(list(layout.sites), rng.randint(1, min(4, len(layout.sites))))
     weights = {key: rng.uniform(1, 4) for key in itertools.product(entries, layout.routes)}
     return entries, layout.compute_full_load(weights)
+
+
+def _draw_mail(rng: random.Random, rate_mps: float, until: float) -> Iterator[tuple[float, float]]:
+    """Yield the time and the size factor of each message, so that the bytes come evenly."""
+    at = 0.0
+    while True:
+        for factor in rng.sample(SIZE_FACTORS, len(SIZE_FACTORS)):
+            if at >= until:
+                return
+            yield at, factor
+            at += factor / rate_mps
 
 
 def _score_cost(trial: Trial, phase: str, layout: Layout, cheapest: float, rates_mps: Mapping[str, float]) -> Score:

@@ -15,6 +15,8 @@ from typing import Literal
 import networkx as nx
 
 from smtp_edge.simulation import Mesh
+from smtp_edge.simulation.traffic import BYTES_PER_MBIT
+from tests.bench.lab.lines.plans import draw_between
 from tests.bench.lab.meshes import Flows, Plan, Way, domain_of
 
 RELAY_COUNTS, SITE_COUNTS = (2, 3, 3, 4, 4, 5, 6, 6, 8, 9, 12), (1, 2, 2, 3, 3)
@@ -37,6 +39,11 @@ TRANSACTION_LATENCIES, FIRST_DOT_LATENCIES = 4, 11
 PRECISION_S = 0.01
 COSTS, SHARES = (1, 1, 2, 5, 10), (0, 0, 0, 0.05, 0.15)
 """No cost is 0, so that costs can be divided by each other. The shares of `HOSTS_MAX` hosts add up to less than 1."""
+LINES_RELAYS_MAX = 8
+BANDWIDTH_MBPS_MIN = 1
+BANDWIDTH_MBPS_MAX = 20
+MEAN_SIZES_BYTES = (50_000, 150_000, 400_000)
+"""With the first, the hosts are mostly the bottleneck, and with the last the lines."""
 
 Supply = Mapping[tuple[str, str], float]
 """An amount of mail for each pair of relay and route."""
@@ -54,6 +61,8 @@ class Host:
     connections_max: int | None = None
     cost: int = 0
     share: float = 0.0
+    uploads_s: Mapping[str, float] = field(default_factory=dict)
+    """The least time that a message of the mean size needs on the uplink of each relay."""
 
     @property
     def window(self) -> int:
@@ -67,7 +76,8 @@ class Host:
 
     def compute_link_mps(self, relay: str) -> float:
         """Return the messages a second that the window of one relay carries while the host has no queue."""
-        return self.window / (TRANSACTION_LATENCIES * self.latencies_s[relay] + 1 / self.capacity_mps + self.reply_s)
+        network_s = TRANSACTION_LATENCIES * self.latencies_s[relay] + self.uploads_s.get(relay, 0.0)
+        return self.window / (network_s + 1 / self.capacity_mps + self.reply_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +106,12 @@ class Layout:
     """The hosts of each route."""
     firewall: Literal["drops", "refuses"] | None = None
     """How a firewall closes the missing links. All relays then have all hosts, and must find out what they reach."""
+    links_mbps: Mapping[Way, float] = field(default_factory=dict)
+    """The bandwidth of each link between relays that has one."""
+    uplinks_mbps: Mapping[str, float] = field(default_factory=dict)
+    """The bandwidth from a relay to all its hosts together."""
+    size_bytes: int = 0
+    """The mean size of a message, by which bandwidths count as messages a second."""
 
     def __str__(self) -> str:
         text = f"{len(self.sites):2} relays, {len(set(self.sites.values()))} sites, {len(self.hosts)} hosts"
@@ -127,9 +143,12 @@ class Layout:
                     mesh.way(relay, name, latency_s=host.latencies_s[relay])
                 elif self.firewall:
                     mesh.separate(relay, name, refuse=self.firewall == "refuses")
+        for relay, bandwidth_mbps in self.uplinks_mbps.items():
+            mesh.uplink(relay, bandwidth_mbps, to=list(self.hosts))
         for here, there in itertools.permutations(self.sites, 2):
             if (here, there) in self.links_s:
-                mesh.way(here, there, latency_s=self.links_s[here, there])
+                bandwidth_mbps = self.links_mbps.get((here, there), math.inf)
+                mesh.way(here, there, latency_s=self.links_s[here, there], bandwidth_mbps=bandwidth_mbps)
             elif self.firewall:
                 mesh.separate(here, there, refuse=self.firewall == "refuses")
             else:
@@ -183,6 +202,10 @@ class Layout:
         plan.exits = {relay: self.list_exits(relay) for relay in self.sites}
         for way, latency_s in self.links_s.items():
             plan.ways[way] = 0.0 if way in damage.cut else span_s * PEER_WINDOW / (TRANSACTION_LATENCIES * latency_s)
+        for way, bandwidth_mbps in self.links_mbps.items():
+            plan.ways[way] = min(plan.ways[way], span_s * bandwidth_mbps * BYTES_PER_MBIT / self.size_bytes)
+        for relay, bandwidth_mbps in self.uplinks_mbps.items():
+            plan.uplinks[relay] = span_s * bandwidth_mbps * BYTES_PER_MBIT / self.size_bytes
         for name, host in self.hosts.items():
             plan.hosts[name] = span_s * min(host.most_mps, damage.hosts_mps.get(name, math.inf))
             for relay in host.latencies_s:
@@ -223,6 +246,26 @@ def add_firewall(layout: Layout, seed: int) -> Layout:
     kept = [*nx.minimum_spanning_tree(graph).edges, *rng.sample(list(graph.edges), len(layout.sites) // 4)]
     links_s = {way: latency_s for way, latency_s in layout.links_s.items() if way in kept or way[::-1] in kept}
     return replace(layout, links_s=links_s, firewall=rng.choice(["drops", "refuses"]))
+
+
+def draw_layout_with_lines(seed: int, route_count: int = 1) -> Layout:
+    """Return a small layout in which each link and uplink has a bandwidth. With an even seed, it has a firewall."""
+    rng = random.Random(f"lines {seed}")
+    drawn = (draw_layout(rng.getrandbits(32), route_count) for _ in range(DRAWS_MAX))
+    layout = next(layout for layout in drawn if len(layout.sites) <= LINES_RELAYS_MAX)
+    if seed % 2 == 0:
+        layout = add_firewall(layout, seed)
+
+    def draw_mbps() -> float:
+        return round(draw_between(rng, BANDWIDTH_MBPS_MIN, BANDWIDTH_MBPS_MAX), 1)
+
+    size_bytes = rng.choice(MEAN_SIZES_BYTES)
+    one_way_mbps = {(here, there): draw_mbps() for here, there in layout.links_s if here < there}
+    links_mbps = {way: mbps for ends, mbps in one_way_mbps.items() for way in (ends, ends[::-1])}
+    uplinks_mbps = {relay: draw_mbps() for relay in layout.sites if layout.list_exits(relay)}
+    uploads_s = {relay: size_bytes / (mbps * BYTES_PER_MBIT) for relay, mbps in uplinks_mbps.items()}
+    hosts = {name: replace(host, uploads_s=uploads_s) for name, host in layout.hosts.items()}
+    return replace(layout, hosts=hosts, links_mbps=links_mbps, uplinks_mbps=uplinks_mbps, size_bytes=size_bytes)
 
 
 def _draw_hosts(rng: random.Random, sites: Mapping[str, int], latencies_s: Mapping[Way, float]) -> dict[str, Host]:

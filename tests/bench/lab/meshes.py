@@ -44,6 +44,8 @@ class Plan:
     exits: dict[str, list[str]] = field(default_factory=dict)
     exit_ways: dict[Way, float] = field(default_factory=dict)
     """The messages a second that a relay can send to a host, if that is limited. Only `Flows` reads this."""
+    uplinks: dict[str, float] = field(default_factory=dict)
+    """The messages a second that a relay can send to all hosts together, if that is limited. As for `exit_ways`."""
     classes: dict[str, list[str]] = field(default_factory=dict)
     """Class -> its hosts."""
     demands: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -87,6 +89,9 @@ class Flows:
         for way, mps in plan.exit_ways.items():
             if flows := [flow for (_, used), flow in self._flows.items() if used == way]:
                 self._model.addConstr(sum(flows) <= mps)
+        for relay, mps in plan.uplinks.items():
+            exit_ways = [(relay, host) for host in plan.exits[relay]]
+            self._model.addConstr(sum(flow for (_, way), flow in self._flows.items() if way in exit_ways) <= mps)
         for host, mps in plan.hosts.items():
             if sum(host in hosts for hosts in plan.classes.values()) > 1:  # `_add_class` limits each class by itself
                 self._model.addConstr(sum(flow for (_, way), flow in self._flows.items() if way[1] == host) <= mps)

@@ -23,7 +23,7 @@ from tests.bench.lab.rule_figures import measure
 from tests.bench.lab.saved_runs import SavedRuns
 from tests.laws.drawing import draw_setup
 from tests.laws.playing import DRAIN_MAX_S, play
-from tests.laws.setups import COMMON_SENDER, NODES, TAGGED_SENDER, Fault, Habit, Provider, Setup, Stream, Trouble
+from tests.laws.setups import COMMON_SENDER, NODES, TAGGED_SENDER, Fault, Habit, Lines, Provider, Setup, Stream, Trouble
 
 BENCH = "scorecard"
 HEALTH_EVERY_S = 5
@@ -87,6 +87,15 @@ def list_days_of_bad_mail() -> Iterator[tuple[str, Setup]]:
         yield f"{layout}/plain/{day}/{node_count}", replace(setup, streams=streams, has_one_sender=True)
 
 
+def list_days_on_narrow_lines() -> Iterator[tuple[str, Setup]]:
+    """Yield the rows in which attachments need twice the bandwidth that the uplink of their node has."""
+    streams = (Stream("shop", 1, 0, 30, "a"), Stream("codes", 0.2, 0, 45, "a"))
+    for layout, node_count in (("alone", 1), ("two_costs", 1), ("alone", 3)):
+        setup = build_setup(layout, "plain", "healthy", node_count)
+        lines = Lines((2, 5, 20), peers_mbps=5, attachment_bytes=1_200_000, attachment_share=0.4)
+        yield f"{layout}/plain/narrow_uplink/{node_count}", replace(setup, streams=streams, lines=lines)
+
+
 def measure_setup(setup: Setup, seed: int) -> Figures:
     """Play a set-up, and return its figures. A message that has not arrived counts with its age."""
     is_unhealthy = []
@@ -140,7 +149,7 @@ def list_rows() -> dict[str, Callable[[int], Figures]]:
     for layout, habit in itertools.product(("alone", "backup"), HABITS):
         setup = add_habit(build_setup(layout, "plain", "healthy", 1), habit)
         rows[f"{layout}/plain/{habit.name.lower()}/1"] = partial(measure_setup, setup)
-    for name, setup in (*list_unreliable_days(), *list_days_of_bad_mail()):
+    for name, setup in (*list_unreliable_days(), *list_days_of_bad_mail(), *list_days_on_narrow_lines()):
         rows[name] = partial(measure_setup, setup)
     return rows
 
