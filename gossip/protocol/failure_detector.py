@@ -26,6 +26,8 @@ HOPS_MAX = 6
 """Most sessions that the question about a silent peer travels along."""
 FRESH_S = 2.5
 """A silent peer is considered alive if another of its neighbours has heard from it within this time."""
+RESTS_MISSED = 2
+"""A resting session may be silent for this many more of its pauses. With fewer, one slow moment of a line ends it."""
 
 
 @dataclass(slots=True)
@@ -92,8 +94,7 @@ class FailureDetector:
         self.timeout_factor.record_lag(gap_s, now)
         self._suspicions.clear()
         for session in self._sessions.values():
-            session.silence.touch(now)
-            session.heard_back_at = now
+            session.restart_timeouts(now)
         self._look_at = self.grace_until
         return gap_s
 
@@ -156,6 +157,8 @@ class FailureDetector:
             return None
         if now < self.grace_until:
             return None
+        if session.is_resting:  # gossip reaches the peer in another way, so the line is at fault
+            return f"silent for {silent_s:.1f} s"
         if suspicion is None:
             suspicion = self._ask_others(peer, effects, now)
             self._suspicions[peer] = suspicion
@@ -171,7 +174,8 @@ class FailureDetector:
     def _limit_s(self, session: GossipSession, now: float) -> float:
         """Return how long a session may be silent, allowing for the delays of this node and of the peer."""
         lag_s = min(PEER_LAG_MAX_S, session.hello.lag_ms / 1000) if session.hello is not None else 0.0
-        return session.silence.limit_s * self.timeout_factor.factor(now) + lag_s
+        rest_s = RESTS_MISSED * session.longest_rest_s
+        return session.silence.limit_s * self.timeout_factor.factor(now) + lag_s + rest_s
 
     # -- questions about a suspect -------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
     session up     both sides send a hello; if their databases differ, a repair follows (`repair`)
     change         its origin signs a new version (`origination`); others verify, store and pass it on (`dissemination`)
     hello          every second on each session: what was heard, the database's root, the sender's own delay
+    rest           a session on a reserve that neither end needs carries only a rare hello (`reserves`)
     reset          the peer is dialled again at once; if it refuses, or is not back in a moment, the link is withdrawn
     silence        the peer's neighbours are asked; if none vouches for it, the link is withdrawn (`failure_detector`)
 
@@ -147,6 +148,7 @@ class Machine:
         self.database.offer(record, now, age_s)
         if self.database.get(record.key) is record and isinstance(record.payload, NodeInfo):
             self._members.record(record.key.origin, record.payload.zone)
+            self._neighbourhood.record_info(record.key.origin, record.payload)
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
@@ -172,6 +174,14 @@ class Machine:
         """Return False if this node's operator has said that it has no direct link to a member."""
         return self._neighbourhood.may_dial(node)
 
+    def is_reserve(self, node: NodeId) -> bool:
+        """Return True if this node's link to a member is a reserve."""
+        return node in self._neighbourhood.reserves
+
+    def is_behind_reserve(self, node: NodeId) -> bool:
+        """Return True if gossip reaches a member only over a reserve, here or further on."""
+        return node in self._neighbourhood.reserves.needed_for
+
     def is_departed(self, node: NodeId) -> bool:
         """Return True if a node is away because it was shut down cleanly, or if an operator has forgotten it."""
         return self.is_away(node) and not self._neighbourhood.is_missed(node)
@@ -190,6 +200,10 @@ class Machine:
         """Return the members that have a session with this node."""
         return list(self._sessions.by_peer)
 
+    def active_sessions(self) -> dict[NodeId, GossipSession]:
+        """Return the sessions that do not rest, by their peers. The caller must not change them."""
+        return {peer: session for peer, session in self._sessions.by_peer.items() if not session.is_resting}
+
     def reached(self) -> frozenset[NodeId]:
         """Return the members that were reachable by gossip, directly or through others, when that was last computed."""
         return self._neighbourhood.reached
@@ -204,9 +218,9 @@ class Machine:
         return contact.reason if contact is not None and contact.lost_at is not None else None
 
     def in_sync(self, peer: NodeId) -> bool | None:
-        """Return whether a peer's database equals the local one, or did a moment ago; None before its first hello."""
+        """Return whether a peer's database equals the local one, or did a moment ago; None without a new hello."""
         session = self._sessions.by_peer.get(peer)
-        if session is None or session.hello is None:
+        if session is None or session.hello is None or session.is_resting:
             return None
         return self._repair.is_recent_root(session.hello.root)
 
@@ -225,7 +239,7 @@ class Machine:
             unreachable=sum(self._neighbourhood.is_missed(node) for node in nodes),
             database_records=len(self.database),
             tombstones=self.database.tombstones,
-            outbox_records=sum(session.queued() for session in self._sessions.by_peer.values()),
+            outbox_records=sum(session.queued() for session in self.active_sessions().values()),
             eager_sessions=sum(session.eager for session in self._sessions.by_peer.values()),
             local_lag_s=timeout_factor.lag_s if timeout_factor.factor(now) > 1 else 0.0,
             timeout_factor=timeout_factor.factor(now),

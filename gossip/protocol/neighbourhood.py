@@ -7,6 +7,7 @@ closed the link. A member is reachable if a path of two-way sessions leads to it
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 
 from gossip.linkstate import NodeId, NodeInfo
 from gossip.protocol.database import LinkStateDatabase
@@ -14,6 +15,7 @@ from gossip.protocol.dialing import Contacts
 from gossip.protocol.effects import Effects, PeerChange
 from gossip.protocol.membership import Membership
 from gossip.protocol.notices import NoticeBoard
+from gossip.protocol.reserves import Reserves
 from gossip.protocol.session import GossipSession
 from gossip.settings import GossipSettings
 from gossip.status import EventKind
@@ -107,6 +109,7 @@ class Neighbourhood:
         self._contacts = contacts
         self._notices = notices
         self._own: NodeInfo | None = None
+        self.reserves = Reserves(node_id, database)
         self.members = members
         self.neighbours: frozenset[NodeId] = frozenset()
         """The members with which this node should have a gossip session."""
@@ -127,6 +130,12 @@ class Neighbourhood:
         """Record what this node says about itself, which names the members that it must not dial."""
         self.neighbours_stale |= info.no_direct_link != (self._own.no_direct_link if self._own is not None else ())
         self._own = info
+        self.record_info(self._node_id, info)
+
+    def record_info(self, node: NodeId, info: NodeInfo) -> None:
+        """Record what a member says about itself, which may name reserves."""
+        if self.reserves.record(node, info):
+            self.mark_stale()
 
     def has_left(self, node: NodeId) -> bool:
         """Return True if a member's last advertisement said that it was shutting down."""
@@ -140,8 +149,11 @@ class Neighbourhood:
     def choose(self, now: float) -> None:
         """Recompute the neighbours with which this node should have sessions."""
         self.neighbours_stale = False
+        self.reserves.update()
         neighbours = self.members.neighbours(self._is_stepped_over)
         if neighbours is not None:
+            if self.reserves:  # a session on a reserve can rest only if there are others
+                neighbours |= self.members.neighbours(self._is_no_regular_neighbour) or frozenset()
             self.neighbours = frozenset(filter(self.may_dial, neighbours))
             self._contacts.set_neighbours(self.neighbours, self._sessions, now)
 
@@ -160,6 +172,9 @@ class Neighbourhood:
         if node in self._sessions:
             return False
         return self._contacts.stepped_over(node) or self._database.isolated(node)
+
+    def _is_no_regular_neighbour(self, node: NodeId) -> bool:
+        return node in self.reserves or self._is_stepped_over(node)
 
     def dial_silent_member(self, now: float) -> None:
         """Dial a random unreachable member from time to time.
@@ -187,7 +202,9 @@ class Neighbourhood:
         """Find the members to which a path of gossip sessions leads, and report the changes in `effects`."""
         self.reach_stale = False
         self.reach_at = now + max(REACH_MIN_S, REACH_S_PER_MEMBER * len(self.members))
-        reached = reachable(self._node_id, [*self._sessions, *self._contacts.lingering()], self._database.sessions)
+        peers = [*self._sessions, *self._contacts.lingering()]
+        reached = reachable(self._node_id, peers, self._database.sessions)
+        self.reserves.needed_for = reached - self._reach_without_reserves(peers) if self.reserves else frozenset()
         for node in sorted(reached - self.reached):
             effects.event(EventKind.NODE_REACHABLE, node)
             if node not in self._sessions:
@@ -198,3 +215,8 @@ class Neighbourhood:
             effects.peers.append(PeerChange(node, False, "it was stopped" if left else "its neighbours have lost it"))
         effects.changed |= reached != self.reached
         self.reached = reached
+
+    def _reach_without_reserves(self, peers: Iterable[NodeId]) -> frozenset[NodeId]:
+        self.reserves.update()
+        regular = [peer for peer in peers if peer not in self.reserves]
+        return reachable(self._node_id, regular, cache(self.reserves.list_regular_peers))

@@ -150,7 +150,7 @@ class PeerSessions:
     # -- hellos --------------------------------------------------------------------------------------------------------
 
     def send_hellos(self, effects: Effects, now: float, late_s: float) -> None:
-        """Send a hello on every session, and close the sessions that neither end wants any more."""
+        """Send the hellos that are due, and close the sessions that neither end wants any more."""
         for peer, session in list(self.by_peer.items()):
             session.age_known()
             session.continues = session.continues and now - session.since < CONTINUES_S and not session.heard_back
@@ -163,25 +163,30 @@ class PeerSessions:
                 self._neighbourhood.neighbours_stale = True
                 effects.drops.append((peer, "no longer neighbours"))
                 continue
-            self._send_hello(peer, effects, now, lag_ms=int(late_s * 1000))
+            if session.is_hello_due(self._neighbourhood.reserves.compute_rest_s(peer), now):
+                self._send_hello(peer, effects, now, lag_ms=int(late_s * 1000))
         self.advertise(now)
         self._detector.plan(now)
 
     def _send_hello(self, peer: NodeId, effects: Effects, now: float, *, lag_ms: int = 0) -> None:
         session = self.by_peer[peer]
         wanted = peer in self._neighbourhood.neighbours or session.fetching
-        hello = session.next_hello(self._database.root(), len(self._database), now, lag_ms=lag_ms, wanted=wanted)
+        rest_s = self._neighbourhood.reserves.compute_rest_s(peer) if session.heard_back else 0
+        root = self._database.root()
+        hello = session.next_hello(root, len(self._database), now, lag_ms=lag_ms, wanted=wanted, rest_s=rest_s)
         effects.frames.append((peer, hello))
 
     def on_hello(self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float) -> None:
         """Handle a peer's hello: answer the first one at once, advertise a working session, and compare databases."""
         first = session.hello is None
+        was_resting = session.is_resting
         became_two_way = session.record_hello(hello, now)
-        if first:
+        if first or (was_resting and not session.is_resting):
             self._send_hello(peer, effects, now)
         if became_two_way or first:
             self.advertise(now)
-        self._repair.on_hello(peer, session, hello, effects, now, first=first)
+        if not session.is_resting:
+            self._repair.on_hello(peer, session, hello, effects, now, first=first)
 
     # -- lost sessions -------------------------------------------------------------------------------------------------
 

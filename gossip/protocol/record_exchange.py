@@ -159,6 +159,7 @@ class RecordExchange:
         origin = record.key.origin
         kind = record.key.kind
         if kind == Kind.NODE and isinstance(record.payload, NodeInfo):
+            self._neighbourhood.record_info(origin, record.payload)
             if self._neighbourhood.members.record(origin, record.payload.zone):
                 effects.event(EventKind.NODE_JOINED, origin, record.payload.name, peer)
         elif kind == Kind.NOTICES:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from gossip.linkstate import Key, Urgency
 from gossip.protocol.quarantine import VerifyBudget
+from gossip.protocol.reserves import REST_MAX_S
 from gossip.protocol.silence import Silence
 from gossip.wire.frames import Hello, Record
 
@@ -77,13 +78,41 @@ class GossipSession:
     """When the download of the peer's whole database last made progress: it began, or a chunk arrived."""
     refusals: int = 0
     pruned_at: float = float("-inf")
+    rest_s: int = 0
+    """The pause between hellos that this node has last offered (`gossip.protocol.reserves`); 0 if it has not."""
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether both ends have said that they do not need the session now. New records stay queued meanwhile."""
+        return self.rest_s > 0 and self.hello is not None and self.hello.rest_s > 0
+
+    @property
+    def longest_rest_s(self) -> int:
+        """The longer of the two ends' pauses between hellos while the session rests, and otherwise 0."""
+        if self.hello is None or not self.is_resting:
+            return 0
+        return min(REST_MAX_S, max(self.rest_s, self.hello.rest_s))
+
+    def is_hello_due(self, rest_s: int, now: float) -> bool:
+        """Return False if the session rests, this node still offers the pause `rest_s`, and that is not over."""
+        if not self.is_resting or rest_s != self.rest_s:
+            return True
+        return now >= self.sent_at[self.hellos_sent] + rest_s
+
+    def restart_timeouts(self, now: float) -> None:
+        """Do not hold the silence so far against the peer, because the session has rested or this node was paused."""
+        self.silence.touch(now)
+        self.heard_back_at = now
 
     def has(self, key: Key, mark: int) -> bool:
         """Return True if the peer is known to have exactly this record."""
         return self.known.get(key) == mark or self.known_before.get(key) == mark
 
-    def next_hello(self, root: int, records: int, now: float, *, lag_ms: int, wanted: bool) -> Hello:
+    def next_hello(self, root: int, records: int, now: float, *, lag_ms: int, wanted: bool, rest_s: int = 0) -> Hello:
         """Build the next hello, which acknowledges the peer's last one and describes the local database."""
+        if self.is_resting and not rest_s:
+            self.restart_timeouts(now)
+        self.rest_s = rest_s
         self.hellos_sent += 1
         self.sent_at[self.hellos_sent] = now
         if len(self.sent_at) > SENT_KEPT:
@@ -93,11 +122,14 @@ class GossipSession:
         if self.hello is not None:
             heard = self.hello.sequence
             held_ms = int(1000 * (now - self.hello_at))
-        return Hello(self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms)
+        return Hello(self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms, rest_s=rest_s)
 
     def record_hello(self, hello: Hello, now: float) -> bool:
         """Record a hello from the peer. Return True if it is the first that acknowledges one of this node's."""
-        self.silence.record_hello(now)
+        if self.is_resting:
+            self.restart_timeouts(now)
+        else:
+            self.silence.record_hello(now)
         became_two_way = hello.heard > 0 and (self.hello is None or self.hello.heard == 0)
         self.hello = hello
         self.hello_at = now
@@ -138,8 +170,8 @@ class GossipSession:
         return len(self.urgent) + len(self.waiting)
 
     def due(self, batch_s: float, busy_s: float) -> float:
-        """Return the monotonic time of the next batch; infinity if nothing is queued or the peer is blocked."""
-        if self.blocked:
+        """Return the monotonic time of the next batch; infinity if nothing is queued or may be sent."""
+        if self.blocked or self.is_resting:
             return float("inf")
         if self.urgent:
             return self.flushed_at + batch_s

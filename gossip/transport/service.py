@@ -266,6 +266,9 @@ class GossipService(Gossip):
     def is_distant(self, node: NodeId) -> bool:
         return self._entrances.is_distant(node)
 
+    def needs_reserve(self, node: NodeId) -> bool:
+        return super().needs_reserve(node) and not self._entrances.has_regular_path(node)
+
     def estimate_delay_s(self, node: NodeId) -> float:
         return self._entrances.estimate_delay_s(node)
 

@@ -222,6 +222,7 @@ def _encode_hello(hello: Hello) -> pb.Hello:
         records=hello.records,
         protocol=hello.protocol,
         held_ms=min(UINT32_MAX, hello.held_ms),
+        rest_s=hello.rest_s,
     )
 
 
@@ -235,6 +236,7 @@ def _decode_hello(message: pb.Hello) -> Hello:
         message.records,
         message.protocol,
         message.held_ms,
+        message.rest_s,
     )
 
 

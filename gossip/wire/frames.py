@@ -55,6 +55,7 @@ class Hello:
     records: int = 0
     protocol: int = PROTOCOL
     held_ms: int = 0
+    rest_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,7 @@
 """Defines what the router knows about the next hops of one destination class."""
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from router.choice.exclusions import Exclusion, ExclusionReason
 from router.choice.tier import PeerPath, Tier
@@ -53,6 +54,16 @@ class ClassView:
     """
     named: tuple[MeasuredLink, ...] = ()
     """This node's links to those hops."""
+    has_reserves: bool = False
+    """Whether the cluster has reserves, which the paths of `tiers` avoid."""
+    reserve_tiers: tuple[Tier, ...] = ()
+    """If so, the same tiers with the paths over reserves too."""
+    uses_reserves: bool = False
+    """Whether those have replaced `tiers`, for a message that has no other path."""
+
+    def open_reserves(self) -> ClassView:
+        """Return the view for a message that has no working path without a reserve."""
+        return replace(self, tiers=self.reserve_tiers, has_reserves=False, reserve_tiers=(), uses_reserves=True)
 
     @property
     def mx_link(self) -> MeasuredLink | None:
@@ -72,8 +83,8 @@ class ClassView:
         return [hop for hop, exclusion in self.exclusions.items() if exclusion.reason in reasons]
 
     def list_paths(self) -> Sequence[PeerPath]:
-        """Return the paths to all tiers for a message that has not been at another node."""
-        return [path for tier in self.tiers for path in tier.list_paths(())]
+        """Return the paths to all tiers, also over reserves, for a message that has not been at another node."""
+        return [path for tier in (*self.tiers, *self.reserve_tiers) for path in tier.list_paths(())]
 
     def has_path(self) -> bool:
         """Return True if a peer that is in service leads to an exit."""

@@ -104,6 +104,13 @@ class RoutingContext:
         if exclusion.reason.at_every_node:
             self.excluded_everywhere += (hop,)
 
+    def open_reserves(self) -> None:
+        """Let the message use the paths over reserves too, and forget which tiers it has tried."""
+        self.view = self.view.open_reserves()
+        self.tried_tiers = []
+        self.busy_peers = []
+        self.awaits_tier = False
+
     def copy_without(self, *reasons: ExclusionReason) -> RoutingContext:
         """Return the context as it was before any tier was tried, without the exclusions for these reasons."""
         copy = replace(

@@ -100,4 +100,4 @@ def _list_working(context: RoutingContext) -> set[Hop]:
     """
     has_waited_elsewhere = context.query.trace and context.query.age_s >= LATE_WAIT_S
     rules = exit_paths.LOCAL_RULES if has_waited_elsewhere else exit_paths.IMMEDIATE_RULES
-    return {path.exit for path in exit_paths.list_paths(context, rules) if path.works()}
+    return {path.exit for path in exit_paths.list_open_paths(context, rules) if path.works()}

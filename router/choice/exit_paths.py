@@ -45,7 +45,7 @@ def list_paths(
     """Yield the paths by which a message can leave the cluster, each with the message's exclusions there.
 
     `rules` selects the kinds of path, of which `NEXT_IN_TURN` means this node's own links. Paths through peers lead to
-    `tiers`, by default to all.
+    `tiers`, by default to all, also over reserves.
     """
     query = context.query
     for rule in rules:
@@ -54,9 +54,14 @@ def list_paths(
         elif _may_use(rule, context):
             # An exit that refuses this node's IP address may accept the message from another node.
             has_other_address = rule is Rule.SECOND_OPINION and query.about is About.ADDRESS
-            for tier in context.view.tiers if tiers is None else tiers:
+            for tier in (*context.view.tiers, *context.view.reserve_tiers) if tiers is None else tiers:
                 for path in tier.list_exit_paths(rule, query.trace):
                     yield _add_exclusions(context, path, judges_exit=not has_other_address)
+
+
+def list_open_paths(context: RoutingContext, rules: Iterable[Rule] = IMMEDIATE_RULES) -> Iterator[ExitPath]:
+    """Yield the paths of `list_paths` that pass no reserve, unless the message has been found to need one."""
+    return list_paths(context, rules, context.view.tiers)
 
 
 def build_local_path(context: RoutingContext, link: MeasuredLink) -> ExitPath:

@@ -59,7 +59,8 @@ def _list_senders(network: PeerNetwork, head: str) -> Iterator[str]:
     if head in network.links and not network.links[head].has_never_answered:
         yield network.node_id
     for tail, edge in sorted(network.topology.graph.pred[head].items()):
-        if tail != network.node_id and not edge["link"].has_never_answered:
+        is_left_out = edge["link"].is_reserve and not network.with_reserves
+        if tail != network.node_id and not (edge["link"].has_never_answered or is_left_out):
             yield tail
 
 

@@ -133,6 +133,7 @@ class Candidates:
             share_min=link.terms.share if link in view.exits else 0.0,
             site="",
             arrival_s=None,
+            is_reserve=link.is_reserve,
         )
 
     def _compute_flow_share(self, link: MeasuredLink) -> float | None:

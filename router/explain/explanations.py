@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 
 from gossip.linkstate import NodeId, NodeRecord
 from router.choice import gate
@@ -41,7 +42,7 @@ from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.fault_list import OTHER_CLASS
 from router.links.measured_link import MeasuredLink
-from router.planning.flow import compute_bound, find_paths
+from router.planning.flow import OVER_RESERVE, compute_bound, find_paths, without_idle_reserves
 from router.planning.topology import Arc, by_ends, without_backups
 from router.policy import DestinationClass, RoutePolicy
 from router.priority import Priority
@@ -239,8 +240,8 @@ class Explanations:
         def compute() -> Explanation:
             """Compute the maximum flow, its bottleneck and the best paths. This is slow, and may run in a thread."""
             arcs = list_arcs()
-            bound = compute_bound(without_backups(arcs), self.node_id, no_transit=no_transit)
-            paths = find_paths(arcs, self.node_id, no_transit=no_transit)
+            in_use = without_idle_reserves(arcs, no_transit)
+            bound = compute_bound(without_backups(in_use), self.node_id, no_transit=no_transit)
             guessed = {
                 (arc.origin, arc.hop.name if arc.hop.kind is PEER else arc.hop.id) for arc in arcs if arc.is_guess
             }
@@ -249,7 +250,7 @@ class Explanations:
                 bound_mps=bound.flow_mmps / 1000,
                 bound_proven=guessed.isdisjoint(bound.cut),
                 bottleneck=tuple(f"{name(tail)} -> {name(head)}" for tail, head in bound.cut),
-                paths=tuple(" -> ".join(map(name, path)) for path in paths),
+                paths=_describe_paths(arcs, self.node_id, no_transit, name),
             )
 
         return compute
@@ -432,6 +433,18 @@ class Explanations:
         """Return the nodes that are draining, and so get no mail from clients."""
         others = {str(node.node_id) for node in self.views.snapshot.nodes if node.info.draining} - {self.node_id}
         return others | {self.node_id} if self.views.draining else others
+
+
+def _describe_paths(
+    arcs: Sequence[Arc], source: str, no_transit: frozenset[str], name: Callable[[str], str]
+) -> tuple[str, ...]:
+    """Return the best paths from a node to the exits, and after them those over reserves, which are marked."""
+    reserves = {(arc.origin, arc.head) for arc in arcs if arc.is_reserve}
+    regular = find_paths([arc for arc in arcs if not arc.is_reserve], source, no_transit=no_transit)
+    best = find_paths(arcs, source, no_transit=no_transit) if reserves else []
+    shown = [" -> ".join(map(name, path)) for path in regular]
+    shown += [" -> ".join(map(name, path)) + OVER_RESERVE for path in best if not reserves.isdisjoint(pairwise(path))]
+    return tuple(shown)
 
 
 def _may_have_mail(node: NodeRecord, class_id: str, routes_digest: str) -> bool:

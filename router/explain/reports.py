@@ -64,6 +64,8 @@ class Candidate:
     """The length of the link for shortest paths, without its cost."""
     arrival_s: float | None
     """How long the last canary of a smart host took to arrive, or None if none has."""
+    is_reserve: bool
+    """Whether the link to a peer carries mail only while no other path works."""
 
 
 class TierState(enum.StrEnum):

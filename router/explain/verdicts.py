@@ -67,6 +67,8 @@ def _explain_chosen(decided: DecidedCase, link: MeasuredLink) -> str:
             return "it can test a host that takes no mail now"
         if decided.closed_remote:
             return "it leads to a host that takes no mail now"
+    if decided.context.view.uses_reserves:
+        return "no other path works, so the mail takes a reserve"
     return str(decided.rule)
 
 
@@ -153,6 +155,8 @@ def _judge_path(decided: DecidedCase, link: MeasuredLink, allowed: float) -> Jud
     `decided.paths` has the peers that the message could use, each with the exits behind it. `allowed` is the number of
     further messages that flow control lets this node send to the peer.
     """
+    if link.is_reserve and not decided.context.view.uses_reserves:
+        return Judgement(CandidateVerdict.RESERVE, "the link is a reserve, and another path works")
     if link.hop not in decided.paths:
         paths = [path for path in exit_paths.list_paths(decided.context) if path.link is link]
         # A path is futile if its exit would not take the message from any node. Its `exclusions` say why.

@@ -24,7 +24,7 @@ from itertools import pairwise
 
 from router.choice.exclusions import Exclusion
 from router.decision import PEER, Hop
-from router.planning.flow import PeerPaths, compute_joint_bound
+from router.planning.flow import PeerPaths, compute_joint_bound, without_idle_reserves
 from router.planning.topology import Arc
 from router.settings import BACKUP_COST
 
@@ -75,6 +75,8 @@ class Forecast:
     """The mail that would pass between nodes, as (sending node id, receiving node id, messages a second)."""
     stranded: tuple[str, ...]
     """The node ids of the nodes that get mail from clients but would have no path to an exit."""
+    reserves: frozenset[tuple[str, str]] = frozenset()
+    """The reserves that the mail may use, each as the node ids of its sending and its receiving end."""
 
     def get_delivered_mps(self, hop: Hop) -> float:
         """Return the messages a second that leave by a hop."""
@@ -112,7 +114,9 @@ def forecast(
     `capacities_mps` replaces the exits' measured capacities, and `limits_mps` is the most that the class gets of some.
     The `spent` exits have used up a quota, and so are no way out now.
     """
-    remaining = [arc for arc in arcs if _survives(arc, hypothesis)]
+    surviving = [arc for arc in arcs if _survives(arc, hypothesis)]
+    stopped = [hop for hop, factor in hypothesis.factors.items() if not factor]
+    remaining = without_idle_reserves(surviving, no_transit, {*spent, *stopped})
     demand = _move_clients(demand_mps, relays or demand_mps.keys(), hypothesis.relays_down)
     limits = limits_mps or {}
     capacities = _assume_capacities(capacities_mps or exit_capacities(arcs), limits, remaining, hypothesis)
@@ -132,6 +136,7 @@ def forecast(
         ),
         transfers=tuple(sorted(transfers)),
         stranded=_list_stranded([arc for arc in remaining if arc.hop not in spent], demand, peer_paths),
+        reserves=frozenset((arc.origin, arc.head) for arc in remaining if arc.is_reserve),
     )
 
 

@@ -145,7 +145,9 @@ class Advertiser:
         """Return a peer link's rounded measurements and its state to advertise, which changes only when they do."""
         earlier = self._peer_states.get(link.hop.id)
         levels = compute_levels(link, earlier[0] if earlier is not None else None, now)
-        return earlier if earlier is not None and earlier[0] == levels else (levels, describe_link(link, (), now))
+        if earlier is not None and earlier[0] == levels and earlier[1].is_reserve == link.is_reserve:
+            return earlier
+        return levels, describe_link(link, (), now)
 
     def has_drifted(self, now: float) -> bool:
         """Return True if the measurements have changed enough since the last call to be advertised again."""
@@ -195,6 +197,7 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         bytes_per_s=_estimate_throughput(link, now),
         bandwidth_bytes_per_s=round(link.line.bandwidth),
         has_never_answered=link.has_never_answered,
+        is_reserve=link.is_reserve,
         revealed=link.revealed,
         taken=link.taken,
         awaits_large_mail=link.hop.kind is HopKind.SMART_HOST and link.awaits_large_mail(now),

@@ -6,6 +6,7 @@ is suspect or half-open                 every `trial_interval_s`
 is stalled                              until a probe succeeds
 leads to an idle smart host             every `probe_interval_s`
 leads to an idle peer                   every `PEER_IDLE_S`; such a probe is called a check
+is an idle reserve                      every `RESERVE_IDLE_S`, also as a check
 leads to MX hosts                       never, because they belong to others
 
 The probes of new and idle links are *routine*. Of the workers of a machine, only one sends them. Accounts at the same
@@ -32,6 +33,8 @@ PEER_IDLE_S = 15.0
 
 With the default timeout for connecting, a blocked link is then known within half a minute.
 """
+RESERVE_IDLE_S = 300.0
+"""An idle reserve is checked this often, because each check costs a TLS handshake. Gossip tests its line more often."""
 FIRST_PROBE_S = 2.0
 """Mail avoids a host that leaves this node's first probe unanswered for this long while it answers other nodes.
 
@@ -141,8 +144,8 @@ class Probes:
             return None
         peers = [link for link in self._links.values() if not link.is_exit and link.breaker.state is UP]
         idle = [link for link in peers if not (link.inflight or link.probing)]
-        oldest = min(idle, key=lambda link: (_get_idle_since(link), link.hop.id), default=None)
-        if oldest is None or now - _get_idle_since(oldest) < PEER_IDLE_S:
+        oldest = min(idle, key=lambda link: (_compute_check_at(link), link.hop.id), default=None)
+        if oldest is None or now < _compute_check_at(oldest):
             return None
         self._next_check_at = now + CHECK_GAP_S
         oldest.probing = True
@@ -192,5 +195,7 @@ def _is_free_for_probe(link: MeasuredLink) -> bool:
     return link.in_service and not (is_needless or is_crowded)
 
 
-def _get_idle_since(link: MeasuredLink) -> float:
-    return max(link.used_at, link.checked_at)
+def _compute_check_at(link: MeasuredLink) -> float:
+    """Return when an idle link to a peer is due for a check."""
+    idle_s = RESERVE_IDLE_S * link.line_link_count if link.is_reserve else PEER_IDLE_S
+    return max(link.used_at, link.checked_at) + idle_s

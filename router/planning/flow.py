@@ -6,14 +6,14 @@ floats can hang the flow algorithms of networkx. On sparse meshes `shortest_augm
 time of the default algorithm.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
 import networkx as nx
 from networkx.algorithms.flow import shortest_augmenting_path
 
-from router.decision import HopKind
+from router.decision import Hop, HopKind
 from router.planning.topology import Arc
 
 SINK = "*"
@@ -21,6 +21,8 @@ SINK = "*"
 SOURCE = "+"
 """The name of an artificial vertex of the flow network, which is connected to every node at which mail enters."""
 PATHS_MAX = 4
+OVER_RESERVE = " (reserve)"
+"""What follows a path that passes a reserve, where it is shown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,17 @@ class Bound:
 
     Each is the sending node's node id, paired with an exit's hop id or a peer's node id.
     """
+
+
+def without_idle_reserves(
+    arcs: Sequence[Arc], no_transit: frozenset[str], spent: Collection[Hop] = ()
+) -> Sequence[Arc]:
+    """Return `arcs` without the reserves of the nodes that reach an exit without one. `spent` exits do not count."""
+    if not any(arc.is_reserve for arc in arcs):
+        return arcs
+    regular = _build_network((arc for arc in arcs if not arc.is_reserve and arc.hop not in spent), no_transit)
+    served = nx.ancestors(regular, SINK)
+    return [arc for arc in arcs if not (arc.is_reserve and arc.origin in served)]
 
 
 def compute_bound(arcs: Sequence[Arc], source: str, *, no_transit: frozenset[str] = frozenset()) -> Bound:

@@ -43,12 +43,24 @@ class Path(NamedTuple):
 class PathSearch:
     """The paths from one node to all others, for any class of mail.
 
-    `own` are the node's links to its peers. No path enters a node in `avoided`.
+    `own` are the node's links to its peers. No path enters a node in `avoided`. The reserves of other nodes count only
+    `with_reserves`.
     """
 
-    def __init__(self, topology: Topology, node_id: str, own: Sequence[Arc], avoided: Collection[str]) -> None:
+    def __init__(
+        self,
+        topology: Topology,
+        node_id: str,
+        own: Sequence[Arc],
+        avoided: Collection[str],
+        *,
+        with_reserves: bool = True,
+    ) -> None:
         self._node_id = node_id
-        self._graph = _build_useful_graph(node_id, _list_entries(topology, node_id, own, avoided))
+        entries = _list_entries(topology, node_id, own, avoided)
+        if not with_reserves:
+            entries = {relay: [arc for arc in arcs if not arc.is_reserve] for relay, arcs in entries.items()}
+        self._graph = _build_useful_graph(node_id, entries)
         self._paths: dict[str, list[Path]] = {node_id: [Path(0.0, first_relay="", full=False)]}
         """A cache of the paths to each node."""
 
@@ -96,12 +108,12 @@ class PathSearch:
 def list_within_reach(topology: Topology, trace: Sequence[str]) -> frozenset[str]:
     """Return the nodes that a message has visited, and those that these could have reached without a detour."""
     arcs = (arc for relay in trace for arc in topology.peer_arcs.get(relay, {}).values())
-    return frozenset([*trace, *(arc.head for arc in arcs if arc.needs_no_detour)])
+    return frozenset([*trace, *(arc.head for arc in arcs if arc.needs_no_detour and not arc.is_reserve)])
 
 
 def measure_next_lengths(topology: Topology, relay: str, excluded: Collection[str]) -> dict[str, float]:
-    """Return the distances from a node to itself, and to the peers to which it has a link that is not full."""
-    arcs = topology.peer_arcs.get(relay, {}).values()
+    """Return the distances from a node to itself, and to the peers to which it has a regular link that is not full."""
+    arcs = (arc for arc in topology.peer_arcs.get(relay, {}).values() if not arc.is_reserve)
     return {arc.head: arc.weight for arc in arcs if not arc.full and arc.head not in excluded} | {relay: 0.0}
 
 

@@ -22,6 +22,7 @@ from msgspec.structs import asdict, replace
 
 from router.policy import OVERFLOW_AFTER_S
 from smtp_edge.config.load import ConfigurationError, read_toml
+from smtp_edge.config.sections.links import LinkSettings
 from smtp_edge.config.values.section import Section, SectionError, parse_section
 from smtp_edge.config.values.types import Name, Seconds, Tags
 from smtp_edge.simulation.clients import DOMAIN
@@ -223,6 +224,7 @@ class MeshFile(Section):
     route: tuple[RouteSection, ...] = ()
     way: tuple[WaySection, ...] = ()
     uplink: tuple[UplinkSection, ...] = ()
+    link: tuple[LinkSettings, ...] = ()
     load: tuple[LoadSection, ...] = ()
     canary: CanarySection | None = None
 
@@ -370,6 +372,8 @@ def declare(mesh: Mesh, topology: MeshFile) -> None:
         mesh.route(**asdict(route))
     if topology.canary is not None:
         mesh.canary(**asdict(topology.canary))
+    for link in topology.link:
+        mesh.link(*link.between, backup=link.backup)
     for way in map(asdict, topology.way):
         mesh.way(way.pop("from_"), way.pop("to"), **way)
     for uplink in topology.uplink:

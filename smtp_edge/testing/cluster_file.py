@@ -19,6 +19,7 @@ from smtp_edge.config.presets import apply_preset
 from smtp_edge.config.reach import leaves_out
 from smtp_edge.config.repository_files import resolve_in_repository
 from smtp_edge.config.routes import has_credentials
+from smtp_edge.config.sections.links import LinkSettings, list_unmatched
 from smtp_edge.config.settings import Settings, SinkSettings, SmartHostSettings, sink_names
 from smtp_edge.config.shared_file import Sources, read_sources
 from smtp_edge.config.toml_file import parse_toml
@@ -97,6 +98,7 @@ def read_cluster_file(
         _check_new_hosts(written, sources.merge())
         node_sections = _list_nodes(nodes, shared.pop("node"))
         reached_by = reader.read_reach(written, list(node_sections))
+        reader.check_links(list(node_sections))
     except SectionError as error:
         raise sources.refuse(error.problems) from None
     left_out = list(dict.fromkeys(reader.left_out))
@@ -115,6 +117,7 @@ class _Reader:
     doubts: list[str] = field(default_factory=list)
     apis: dict[str, SmartHostSettings] = field(default_factory=dict)
     route_inputs: RouteInputs = field(default_factory=RouteInputs)
+    links: Sequence[LinkSettings] = ()
 
     def read(self, written: Table) -> Table:
         """Return the sections for the test, with their variables expanded and their paths absolute."""
@@ -125,6 +128,7 @@ class _Reader:
         resolve_in_repository(kept, self.file_folder)
         parsed = parse_section(Settings, kept)
         self.route_inputs = RouteInputs.find(parsed)
+        self.links = parsed.link
         kept["sink"] = self._select_sinks(kept["sink"], written["sink"], parsed.sink)
         stores = {sink["name"] for sink in kept["sink"]}
         hosts = zip(kept["smart_host"], written["smart_host"], parsed.smart_host, strict=True)
@@ -154,6 +158,13 @@ class _Reader:
                     "give the nodes their real names in `nodes`"
                 )
         return reach
+
+    def check_links(self, nodes: Sequence[str]) -> None:
+        """Note a doubt for each pattern of `[[link]]` that names none of the `nodes`."""
+        for pattern in list_unmatched(self.links, nodes):
+            self.doubts.append(
+                f"{pattern} in [[link]] names no node of the test: give the nodes their real names in `nodes`"
+            )
 
     def _keeps_section(self, kind: str) -> bool:
         """Return True if sections of this kind are read. An unknown kind is kept, so that the parser reports it."""

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import combinations
 from typing import NamedTuple
 
 from tests.laws.setups import (
@@ -25,6 +26,8 @@ from tests.laws.setups import (
 
 WIDE_SEED_MIN = 2000
 """Lower seeds draw fewer kinds of mail and faults, so that those in `test_laws.py` keep their set-ups."""
+RESERVE_SEEDS = range(70_000, 80_000)
+"""With these seeds, one link of a cluster is a reserve."""
 OVER_AFTER_S = 90
 """The time after the end of a fault from which it may have no effect."""
 MAIL_S = 80
@@ -54,6 +57,13 @@ class Pair(NamedTuple):
         """Return the lines of the changed set-up, with `+` before those that the base lacks."""
         known = self.base.describe()
         return [f"{' ' if line in known else '+'} {line}" for line in self.changed.describe()]
+
+
+def add_reserve(pair: Pair, seed: int) -> Pair:
+    """Make one link a reserve, in each set-up that has both its ends."""
+    links = ["".join(ends) for ends in combinations(pair.changed.nodes, 2)]
+    reserve = random.Random(f"reserve {seed}").choice(links or [""])
+    return Pair(*(replace(setup, reserve=reserve) if set(reserve) <= set(setup.nodes) else setup for setup in pair))
 
 
 class Drawing:

@@ -28,7 +28,16 @@ from typing import NamedTuple
 
 from tests.laws import causes, hard_days, ordinary_days, rates
 from tests.laws.attempts import watch_attempts
-from tests.laws.drawing import OVER_AFTER_S, WIDE_SEED_MIN, Drawing, Pair, add_lines, find_end_of_faults
+from tests.laws.drawing import (
+    OVER_AFTER_S,
+    RESERVE_SEEDS,
+    WIDE_SEED_MIN,
+    Drawing,
+    Pair,
+    add_lines,
+    add_reserve,
+    find_end_of_faults,
+)
 from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
 from tests.laws.playing import DRAIN_MAX_S, Run, list_good_bounces, play
 from tests.laws.setups import Message, Trouble
@@ -110,6 +119,8 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
     pair = draw(Drawing(f"{name} {seed}", troubles, is_wide=seed >= WIDE_SEED_MIN))
     if seed >= WIDE_SEED_MIN and seed % LINES_SEEDS == LINES_REMAINDER:
         pair = add_lines(pair, f"{name} {seed}")
+    if seed in RESERVE_SEEDS:
+        pair = add_reserve(pair, seed)
     try:
         return judge_waiting(law, pair, seed) if name == "waiting" else judge(law, pair, seed)
     except Exception:

@@ -245,12 +245,15 @@ class Setup:
     """With a firewall, all nodes have all providers but reach only their own, and each reaches only its neighbours."""
     lines: Lines | None = None
     """Without them, bytes take no time."""
+    reserve: str = ""
+    """The two nodes whose link is a reserve, if any. A firewall leaves that link open."""
 
     def describe(self) -> list[str]:
         senders = "one sender" if self.has_one_sender else "several senders"
         parts = (*self.providers, *self.streams, *self.faults, *self.interruptions, *filter(None, [self.lines]))
         row = f" in a row, behind a firewall that {self.firewall}" if self.firewall else ""
-        return [f"nodes: {self.nodes}{row}", *map(str, parts), senders]
+        reserve = [f"a reserve between {' and '.join(self.reserve)}"] if self.reserve else []
+        return [f"nodes: {self.nodes}{row}", *reserve, *map(str, parts), senders]
 
     def list_messages(self, seed: int) -> list[Message]:
         """Return all mail in the order in which clients submit it, at random times."""

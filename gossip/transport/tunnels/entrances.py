@@ -2,6 +2,9 @@
 
 gRPC can only connect to an address, so each member gets a Unix socket at which every connection opens a tunnel. The
 sockets are in Linux's abstract namespace, so that a killed node leaves no file. They serve only this process.
+
+Calls to the other end of a reserve always enter here, also if they then take that link. So their connections can be
+ended when another way returns.
 """
 
 import asyncio
@@ -12,6 +15,7 @@ import secrets
 import socket
 import struct
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -26,6 +30,8 @@ DIRECT_S = 0.8
 """How long a member may take to answer a direct dial, besides the time on the link, before a tunnel is used."""
 CLOSED_S = 60.0
 """After a direct dial has failed, calls to that member take a tunnel at once for this long, unless that fails."""
+RETRY_REGULAR_S = 300.0
+"""A connection over a reserve is ended after this time, if gossip shows another way although that has failed."""
 _CREDENTIALS = struct.Struct("iII")
 """The `struct ucred` of SO_PEERCRED: the ids of the process, its user and its group."""
 
@@ -53,8 +59,8 @@ class Entrances:
         self._connections: set[asyncio.Task[None]] = set()
 
     async def find_address(self, node: NodeId, address: str) -> str:
-        """Return the address of a member, or that of its entrance if the link is declared closed or a dial fails."""
-        if self._machine.may_dial(node):
+        """Return the address of a member, or of its entrance if the link is closed or a reserve, or a dial fails."""
+        if self._machine.may_dial(node) and not self._machine.is_reserve(node):
             if not (self._may_have_path(node) and self._dialler.read_network().list_paths(node)):
                 return address
             if not self._has_failed(node) and await self._try_direct(node, address):
@@ -71,7 +77,13 @@ class Entrances:
         """Return True if calls to a member are known to need a tunnel, or may take one and it is no neighbour."""
         if not self._machine.may_dial(node) or self._has_failed(node):
             return True
+        if self._machine.is_reserve(node):
+            return self.has_regular_path(node)
         return self._machine.session(node) is None and self._may_have_path(node)
+
+    def has_regular_path(self, node: NodeId) -> bool:
+        """Return True if calls can reach a member along sessions, without any reserve."""
+        return bool(self._dialler.read_network().list_regular(node))
 
     def estimate_delay_s(self, node: NodeId) -> float:
         """Return the time that a first call to a member spends on the links of its path."""
@@ -151,19 +163,40 @@ class Entrances:
         target = _Target() if to_authority else self._targets.setdefault(node, _Target())
         failures = []
         network = self._dialler.read_network()
-        paths = network.list_paths(node)
-        for path in sorted(paths, key=lambda path: (not network.follows_sessions(path), path != target.path)):
+        regular = network.list_regular(node)
+
+        def rank(path: Path) -> tuple[bool, ...]:
+            return not network.follows_sessions(path), network.has_reserve(path), path != target.path
+
+        for path in sorted(network.list_ways(node), key=rank):
             is_whole = partial(self._is_whole, path, had_sessions=network.follows_sessions(path))
+            may_go_on: Callable[[], bool] = is_whole
+            if network.has_reserve(path):
+                may_go_on = partial(self._needs_reserve, path, regular, time.monotonic() + RETRY_REGULAR_S, is_whole)
             try:
                 async with self._dialler.connect(path, to_authority=to_authority) as tunnel:
                     target.path = path
                     target.failure = ""
-                    await copy_both_ways(local, tunnel, is_whole)
+                    await copy_both_ways(local, tunnel, may_go_on)
                     return
             except TunnelError as error:
                 failures.append(str(error))
         target.failure = next(iter(failures), "")
         target.closed_until = -math.inf  # the direct link may be back
+
+    def _needs_reserve(self, path: Path, tried: set[Path], retry_at: float, is_whole: Callable[[], bool]) -> bool:
+        """Return False if a path over a reserve has broken, or there is a way without one.
+
+        The ways that were `tried` in vain count from `retry_at` on.
+        """
+        regular = self._dialler.read_network().list_regular(path[-1])
+        if time.monotonic() >= retry_at:
+            tried.clear()
+        if regular <= tried:
+            tried &= regular  # a way that fails and returns is tried again
+            return is_whole()
+        self._targets.pop(path[-1], None)
+        return False
 
     def _is_whole(self, path: Path, *, had_sessions: bool) -> bool:
         """Return False if a node of a path is away, or a link has lost its session. TCP may not notice for long."""

@@ -1,7 +1,8 @@
 """Chooses the nodes through which a tunnel leads to a member, and the time for that path. This module does no I/O.
 
 A gossip session between two nodes shows that they have a link. Its absence shows little, because a node in a large
-cluster has sessions with only a few others. So a link without a session is tried too, but later.
+cluster has sessions with only a few others. So a link without a session is tried too, but later. A path over a
+reserve comes after all others.
 """
 
 from collections.abc import Collection, Mapping
@@ -17,6 +18,8 @@ PATHS_MAX = 3
 """Most paths that are tried for one connection."""
 UNPROVEN_COST = FORWARDERS_MAX + 2
 """The cost of a link without a session. Any path along sessions costs less, since each of its links costs 1."""
+RESERVE_COST = UNPROVEN_COST * (FORWARDERS_MAX + 1)
+"""What a reserve adds to the cost of its link. Any path without one costs less."""
 ROUND_TRIPS_OF_CALL = 8
 """About four round trips of each link open a tunnel. Three more of the whole path connect through it, and call."""
 
@@ -43,6 +46,23 @@ class Network:
         """Return the paths to a member through nodes that forward calls, the most promising first."""
         forwarders = [node for node, info in self.infos.items() if info.forwards_calls]
         return self._search(target, forwarders)[:PATHS_MAX]
+
+    def list_ways(self, target: NodeId) -> list[Path]:
+        """Return the paths of `list_paths`, and the direct link if it is a reserve. Those over reserves come last."""
+        paths = self.list_paths(target)
+        if target in self.infos and self.has_reserve((target,)) and self._may_extend((), target):
+            paths.append((target,))
+        return sorted(paths, key=self._compute_cost)
+
+    def list_regular(self, target: NodeId) -> set[Path]:
+        """Return the paths to a member that follow sessions and pass no reserve, with the direct link if it does."""
+        paths = [(target,), *self.list_paths(target)] if target in self.infos else []
+        return {path for path in paths if self.follows_sessions(path) and not self.has_reserve(path)}
+
+    def has_reserve(self, path: Path) -> bool:
+        """Return True if a link of a path is a reserve."""
+        infos = [self.infos[node] for node in (self.own, *path)]
+        return any(one.has_reserve_to(other) for one, other in pairwise(infos))
 
     def list_obstacles(self, target: NodeId) -> list[str]:
         """Return the names of the nodes that would have to forward calls, so that sessions lead to a member."""
@@ -86,5 +106,8 @@ class Network:
         return self.infos[path[-1] if path else self.own].may_dial(self.infos[node])
 
     def _compute_cost(self, path: Path) -> int:
-        links = pairwise((self.own, *path))
-        return sum(1 if other in self.sessions[one] else UNPROVEN_COST for one, other in links)
+        return sum(self._compute_link_cost(one, other) for one, other in pairwise((self.own, *path)))
+
+    def _compute_link_cost(self, one: NodeId, other: NodeId) -> int:
+        cost = 1 if other in self.sessions[one] else UNPROVEN_COST
+        return cost + RESERVE_COST if self.infos[one].has_reserve_to(self.infos[other]) else cost

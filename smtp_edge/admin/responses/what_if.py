@@ -118,7 +118,12 @@ def _convert(forecast: Forecast, names: Mapping[str, str]) -> pb.Forecast:
             for item in forecast.exits
         ],
         transfers=[
-            pb.TransferForecast(sender=name(sender), receiver=name(receiver), mps=mps)
+            pb.TransferForecast(
+                sender=name(sender),
+                receiver=name(receiver),
+                mps=mps,
+                is_reserve=(sender, receiver) in forecast.reserves,
+            )
             for sender, receiver, mps in forecast.transfers
         ],
         stranded=[name(node_id) for node_id in forecast.stranded],

@@ -1187,6 +1187,28 @@ class Cause(enum.StrEnum):
             gossip cannot use either is only a note. So is a link to a node with `mesh.transit = false`.
         """,
     )
+    RESERVE_IN_USE = Entry(
+        name="reserve-in-use",
+        topic=Topic.CLUSTER,
+        level=WARNING,
+        title="{} sends mail over a reserve link",
+        step="Repair what has failed; the mail then moves back by itself. See: smtpmesh routes",
+        text="""
+            A node sends mail over a [reserve](mesh.md#keep-a-metered-line-in-reserve), because no other path works.
+            The finding names the link or node that has failed. It ends half a minute after the mail has moved back.
+        """,
+    )
+    LINK_UNMATCHED = Entry(
+        name="link-unmatched",
+        topic=Topic.CLUSTER,
+        level=WARNING,
+        title="{} in [[link]] matches no node",
+        step="Compare it with the names in: smtpmesh nodes",
+        text="""
+            A pattern in `link.between` matches no member of the cluster, so a line that was meant as a reserve may
+            carry all mail. Correct the pattern, or remove its section.
+        """,
+    )
     NOT_ASKED = Entry(
         name="not-asked",
         topic=Topic.CLUSTER,

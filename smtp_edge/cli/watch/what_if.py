@@ -160,4 +160,8 @@ def _show_capacity(item: pb.ExitForecast) -> str:
 
 
 def _show_transfers(part: pb.Forecast) -> dict[str, str]:
-    return {f"{name_node(it.sender)} -> {name_node(it.receiver)}": f"{it.mps:.1f}" for it in part.transfers}
+    return {_name_transfer(it): f"{it.mps:.1f}" for it in part.transfers}
+
+
+def _name_transfer(item: pb.TransferForecast) -> str:
+    return f"{name_node(item.sender)} -> {name_node(item.receiver)}{' (reserve)' if item.is_reserve else ''}"

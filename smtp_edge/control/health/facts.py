@@ -11,7 +11,8 @@ from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.log_loss import NO_LOSS, LogLoss
 
 if TYPE_CHECKING:  # it imports networkx, and `smtpmesh health` imports this module
-    from router.choice.steering import Yielding
+    from router.explain.reserve_use import ReserveUse
+from router.choice.steering import Yielding
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +109,8 @@ class Member:
     """The names of the members that were lost with it, because they lie behind it. `judge` fills this in."""
     names_closed_links: bool = False
     """Whether it has `mesh.no_direct_link`."""
+    has_reserve: bool = False
+    """Whether this node's link to it is a reserve."""
     has_open_sibling: bool = False
     """Whether this node reaches another worker of its machine. `judge` fills this in."""
 
@@ -175,6 +178,9 @@ class HealthInputs:
     members: Sequence[Member] = ()
     unmet_seeds: Sequence[str] = ()
     """The addresses in `gossip.join` at which the node has never known a member."""
+    reserve_use: ReserveUse | None = None
+    unmatched_links: Sequence[str] = ()
+    """The patterns of `[[link]]` that match no member."""
     is_operated_alone: bool = False
     """True if the node answers no commands of other nodes, so that it may differ from them on purpose."""
 

@@ -12,7 +12,7 @@ from smtp_edge.config.settings import SmartHostSettings
 from smtp_edge.config.values.marks import Mark
 from smtp_edge.config.values.section import list_marked
 
-SECTIONS = ("smart_host", "oauth", "route", "reply", "tls", "mx", "domain", "site", "outbound", "mta_sts")
+SECTIONS = ("smart_host", "oauth", "route", "reply", "tls", "mx", "domain", "site", "outbound", "mta_sts", "link")
 LOCAL_KEYS = list_marked(SmartHostSettings, Mark.LOCAL_SERVER)
 """The keys that mark a smart host as reachable from its own machine only."""
 

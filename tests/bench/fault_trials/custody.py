@@ -11,6 +11,7 @@ large messages, which only some of the others have. From `--first 1000000` on, h
 From `--first 2000000` on, machines have unequal numbers of workers, and one or two faults are left unhealed.
 From `--first 3000000` on, hosts also have rates and object to some mail, and caught mail is sent again.
 From `--first 4000000` on, `copies` is "auto", clusters shrink and grow again, and partitions repeat.
+In each range, seeds with a 7 as their fifth digit from the right, such as 70000 or 4070000, also draw reserves.
 
 `--plant` puts known bugs back, one at a time, and prints after how many seeds the search finds each.
 """

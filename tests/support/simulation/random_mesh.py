@@ -145,6 +145,8 @@ THEMES = (
     BACKUPS,
 )
 """The kinds of faults and the features of the odd seeds, in turn. A free choice seldom brings these together."""
+RESERVES_DIGIT = 7
+"""Seeds with this fifth digit from the right, such as 70000 and 1070000, also have links that are reserves."""
 DENSE = range(90_000, TIERS_FROM)
 DENSE_THEMES = (
     (("kill", "power_cut"), {"copies", "batches", "large"}),
@@ -243,6 +245,8 @@ def build_mesh(seed: int, *, logs: bool = False) -> Mesh:
         bandwidth_mbps=random.Random(f"bandwidth {seed}").choice(BANDWIDTHS_MBPS) if has("large") else math.inf,
     )
     domains = _declare_cluster(mesh, plan, rng)
+    if seed // 10_000 % 10 == RESERVES_DIGIT:
+        _declare_reserves(mesh, plan, random.Random(f"reserves {seed}"))
     if has("limits"):
         limit = rng.choice(("3/day", "6/day", "8 recipients/day"))
         mesh.sender_limit(limit, by="user", action=rng.choice(("defer", "refuse", "hold")))
@@ -313,6 +317,12 @@ def _declare_cluster(mesh: Mesh, plan: Plan, rng: random.Random) -> list[str]:
     for here, there in itertools.permutations(names, 2) if has("lossy") else ():
         mesh.way(here, there, lost_replies=0.3)
     return ["rare", "common", *filter(has, ("tags", "tls"))]
+
+
+def _declare_reserves(mesh: Mesh, plan: Plan, rng: random.Random) -> None:
+    pairs = list(itertools.combinations(plan.names, 2))
+    for one, other in rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 2))):
+        mesh.link(one, other, backup=True)
 
 
 def _draw_tier(rng: random.Random) -> dict[str, Any]:

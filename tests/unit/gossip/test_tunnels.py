@@ -125,6 +125,27 @@ async def test_a_tunnel_is_used_only_after_a_direct_dial_has_failed(tmp_path, au
 
 
 @pytest.mark.slow
+async def test_calls_take_a_reserve_only_until_another_way_appears(tmp_path, authority, monkeypatch):
+    monkeypatch.setattr(streams, "REVIEW_S", 0.02)
+    async with open_chain(tmp_path, authority) as (first, middle, last):
+        publish(middle, forwards_calls=False)
+        publish(first, no_direct_link=())
+        publish(last, no_direct_link=(), reserves=("n0",))
+        node_id = last.identity.node_id
+        await await_infos([first, middle, last])
+        await until(lambda: first.service.needs_reserve(node_id))
+        address = await first.service.find_address(node_id, last.address)
+        async with first.service.open_channel(node_id, address) as channel:
+            assert await channel.unary_unary("/Test/Who")(b"", timeout=LIMIT_S) == b"n0"
+            assert first.service._entrances._targets[node_id].path == (node_id,)
+            publish(middle, forwards_calls=True)
+            await until(lambda: channel.get_state() is not grpc.ChannelConnectivity.READY)
+        assert await ask_who(first, last) == b"n0"
+        assert first.service._entrances._targets[node_id].path == (middle.identity.node_id, node_id)
+        assert not first.service.needs_reserve(node_id)
+
+
+@pytest.mark.slow
 async def test_without_the_key_nothing_is_forwarded_and_the_node_is_named(tmp_path, authority):
     async with open_chain(tmp_path, authority, forwards=False) as (first, middle, last):
         refusal = await find_refusal(first.identity, middle, last.identity.node_id)
@@ -360,6 +381,21 @@ def build_network(links, forwarders, closed=()):
     infos["a"] = dataclasses.replace(infos["a"], no_direct_link=tuple(closed))
     sessions = {name: {other for link in links if name in link for other in link} - {name} for name in names}
     return Network("a", infos, sessions)
+
+
+@pytest.mark.parametrize(
+    ("links", "reserves", "ways", "regular"),
+    [
+        ("ab bz az", "z", ["bz", "z"], ["bz"]),
+        ("ab bz az", "b", ["bz"], ["z"]),
+        ("ab bz ac cd dz", "b", ["cdz", "cz", "cbz"], ["cdz"]),
+    ],
+)
+def test_paths_over_reserves_come_last(links, reserves, ways, regular):
+    network = build_network(links.split(), "bcd")
+    network.infos["a"] = dataclasses.replace(network.infos["a"], reserves=tuple(reserves))
+    assert ["".join(path) for path in network.list_ways("z")] == ways
+    assert ["".join(path) for path in network.list_regular("z")] == regular
 
 
 @pytest.mark.parametrize(

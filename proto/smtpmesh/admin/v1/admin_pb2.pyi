@@ -682,13 +682,14 @@ class NextHop(_message.Message):
     BANDWIDTH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     FULL_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
+    IS_RESERVE_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     """peer:NODE_ID, host:NAME, mx:DOMAIN"""
     label: _builtins.str
     """for people"""
     verdict: _builtins.str
     """One of: chosen, outranked, no-gain, no-room, no-slot, edge-down, in-trace, backing-off, refusing, policy, no-path,
-    no-transit, draining, standby, pinned-elsewhere, not-due. docs/routing.md explains them.
+    no-transit, draining, standby, reserve, pinned-elsewhere, not-due. docs/routing.md explains them.
     """
     reason: _builtins.str
     share: _builtins.float
@@ -732,6 +733,8 @@ class NextHop(_message.Message):
     """the link limits the mail that it carries, so that longer paths are open"""
     site: _builtins.str
     """of a domain: the MX hosts that it may share with others; empty: not looked up"""
+    is_reserve: _builtins.bool
+    """[[link]] says that the link carries mail only while no other path works"""
     def __init__(
         self,
         *,
@@ -766,10 +769,11 @@ class NextHop(_message.Message):
         bandwidth_bytes_per_s: _builtins.float | None = ...,
         full: _builtins.bool = ...,
         site: _builtins.str = ...,
+        is_reserve: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "backlog_age_s", b"backlog_age_s", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "latency_s", b"latency_s", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "full", b"full", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "label", b"label", "latency_s", b"latency_s", "length", b"length", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s", "_backlog_age_s", b"_backlog_age_s", "_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "_latency_s", b"_latency_s", "_plan_share", b"_plan_share", "_rank_here", b"_rank_here", "_rank_there", b"_rank_there", "arrival_s", b"arrival_s", "availability", b"availability", "backlog_age_s", b"backlog_age_s", "backlog_here", b"backlog_here", "backlog_source", b"backlog_source", "backlog_there", b"backlog_there", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "cost", b"cost", "full", b"full", "gain", b"gain", "hop", b"hop", "inflight", b"inflight", "is_reserve", b"is_reserve", "label", b"label", "latency_s", b"latency_s", "length", b"length", "plan_share", b"plan_share", "rank_here", b"rank_here", "rank_there", b"rank_there", "reason", b"reason", "reliability", b"reliability", "samples", b"samples", "share", b"share", "share_min", b"share_min", "site", b"site", "state", b"state", "tier", b"tier", "verdict", b"verdict", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__arrival_s: _TypeAlias = _typing.Literal["arrival_s"]  # noqa: Y015
     _WhichOneofArgType__arrival_s: _TypeAlias = _typing.Literal["_arrival_s", b"_arrival_s"]  # noqa: Y015
@@ -1515,7 +1519,10 @@ class TransferForecast(_message.Message):
     SENDER_FIELD_NUMBER: _builtins.int
     RECEIVER_FIELD_NUMBER: _builtins.int
     MPS_FIELD_NUMBER: _builtins.int
+    IS_RESERVE_FIELD_NUMBER: _builtins.int
     mps: _builtins.float
+    is_reserve: _builtins.bool
+    """as in NextHop"""
     @_builtins.property
     def sender(self) -> Global___NodeName: ...
     @_builtins.property
@@ -1526,10 +1533,11 @@ class TransferForecast(_message.Message):
         sender: Global___NodeName | None = ...,
         receiver: Global___NodeName | None = ...,
         mps: _builtins.float = ...,
+        is_reserve: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["mps", b"mps", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_reserve", b"is_reserve", "mps", b"mps", "receiver", b"receiver", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1885,6 +1893,8 @@ class Link(_message.Message):
     CONDITION_FIELD_NUMBER: _builtins.int
     REFUSING_FOR_FIELD_NUMBER: _builtins.int
     USUAL_CONDITION_FIELD_NUMBER: _builtins.int
+    IS_RESERVE_FIELD_NUMBER: _builtins.int
+    HAS_NEVER_ANSWERED_FIELD_NUMBER: _builtins.int
     origin: _builtins.str
     origin_name: _builtins.str
     hop: _builtins.str
@@ -1922,6 +1932,10 @@ class Link(_message.Message):
     """The state as in HostCondition at the origin, or no-news if the origin is unreachable."""
     usual_condition: _builtins.str
     """the state for all other classes, as the origin has last advertised it"""
+    is_reserve: _builtins.bool
+    """as in NextHop"""
+    has_never_answered: _builtins.bool
+    """the link is down, and has not worked since the origin started"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1960,10 +1974,12 @@ class Link(_message.Message):
         condition: _builtins.str = ...,
         refusing_for: _abc.Iterable[_builtins.str] | None = ...,
         usual_condition: _builtins.str = ...,
+        is_reserve: _builtins.bool = ...,
+        has_never_answered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "age_s", b"age_s", "availability", b"availability", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "full", b"full", "hop", b"hop", "hop_label", b"hop_label", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "refusing_for", b"refusing_for", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls", "usual_condition", b"usual_condition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s", "age_s", b"age_s", "availability", b"availability", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mps", b"capacity_mps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "full", b"full", "has_never_answered", b"has_never_answered", "hop", b"hop", "hop_label", b"hop_label", "is_reserve", b"is_reserve", "latency_s", b"latency_s", "learned_limits", b"learned_limits", "length", b"length", "origin", b"origin", "origin_name", b"origin_name", "refusing_for", b"refusing_for", "reliability", b"reliability", "samples", b"samples", "share_min", b"share_min", "site", b"site", "size_bytes_max", b"size_bytes_max", "state", b"state", "tags", b"tags", "tls", b"tls", "usual_condition", b"usual_condition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__bandwidth_bytes_per_s: _TypeAlias = _typing.Literal["bandwidth_bytes_per_s"]  # noqa: Y015
     _WhichOneofArgType__bandwidth_bytes_per_s: _TypeAlias = _typing.Literal["_bandwidth_bytes_per_s", b"_bandwidth_bytes_per_s"]  # noqa: Y015

@@ -179,6 +179,7 @@ class Hello(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     HELD_MS_FIELD_NUMBER: _builtins.int
+    REST_S_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """counts hellos of this session"""
     heard: _builtins.int
@@ -195,6 +196,8 @@ class Hello(_message.Message):
     """highest version of this protocol that the sender speaks"""
     held_ms: _builtins.int
     """between hearing `heard` and sending this: for round trip times"""
+    rest_s: _builtins.int
+    """on a reserve that the sender does not need: its pause between hellos, if both ends state one"""
     def __init__(
         self,
         *,
@@ -206,10 +209,11 @@ class Hello(_message.Message):
         records: _builtins.int = ...,
         protocol: _builtins.int = ...,
         held_ms: _builtins.int = ...,
+        rest_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heard", b"heard", "held_ms", b"held_ms", "loop_lag_ms", b"loop_lag_ms", "protocol", b"protocol", "records", b"records", "root", b"root", "sequence", b"sequence", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heard", b"heard", "held_ms", b"held_ms", "loop_lag_ms", b"loop_lag_ms", "protocol", b"protocol", "records", b"records", "rest_s", b"rest_s", "root", b"root", "sequence", b"sequence", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -798,6 +802,7 @@ class NodePayload(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     OBEYS_BINDINGS_FIELD_NUMBER: _builtins.int
+    RESERVES_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -860,6 +865,10 @@ class NodePayload(_message.Message):
     def no_direct_link(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """its mesh.no_direct_link: the names of the nodes that it does not dial, with *"""
 
+    @_builtins.property
+    def reserves(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """from its [[link]] sections: the names of the nodes to which it has a reserve, with *"""
+
     def __init__(
         self,
         *,
@@ -894,10 +903,11 @@ class NodePayload(_message.Message):
         copies: _builtins.str = ...,
         leaving: _builtins.bool = ...,
         obeys_bindings: _builtins.bool = ...,
+        reserves: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "obeys_bindings", b"obeys_bindings", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "reserves", b"reserves", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -941,6 +951,7 @@ class LinkPayload(_message.Message):
     SUSPENDED_FOR_FIELD_NUMBER: _builtins.int
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     BANDWIDTH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    IS_RESERVE_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -981,6 +992,8 @@ class LinkPayload(_message.Message):
     """the mail data that the link has lately carried; 0 if that is little"""
     bandwidth_bytes_per_s: _builtins.int
     """what its line carries when it is full; 0: not known"""
+    is_reserve: _builtins.bool
+    """the link to a peer carries mail only while no other path works"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1054,10 +1067,11 @@ class LinkPayload(_message.Message):
         suspended_for: _abc.Iterable[_builtins.str] | None = ...,
         bytes_per_s: _builtins.int = ...,
         bandwidth_bytes_per_s: _builtins.int = ...,
+        is_reserve: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "refusal_counts", b"refusal_counts", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "refusing_for", b"refusing_for", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "is_reserve", b"is_reserve", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "refusing_for", b"refusing_for", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

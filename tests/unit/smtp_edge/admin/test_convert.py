@@ -56,6 +56,7 @@ CANDIDATE = Candidate(
     samples=12,
     length=15.5,
     arrival_s=16.5,
+    is_reserve=True,
 )
 SHOWN = {
     "hop": "host:up",
@@ -85,6 +86,7 @@ SHOWN = {
     "samples": 12,
     "length": 15.5,
     "arrival_s": 16.5,
+    "is_reserve": True,
     "reason": "full",
 }
 DECISION = Decision("default", CANDIDATE.hop, "planned share", (CANDIDATE,), "root", 0.0)
