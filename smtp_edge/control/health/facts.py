@@ -11,8 +11,8 @@ from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.log_loss import NO_LOSS, LogLoss
 
 if TYPE_CHECKING:  # it imports networkx, and `smtpmesh health` imports this module
+    from router.choice.steering import Yielding
     from router.explain.reserve_use import ReserveUse
-from router.choice.steering import Yielding
 
 
 @dataclass(frozen=True, slots=True)
