@@ -17,6 +17,7 @@ import grpc
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Identity, Member, server_name
 from gossip.transport.duplicate_identity import INSTANCE_KEY, read_instance
+from gossip.wire.frames import Memo
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
 
@@ -49,6 +50,8 @@ class PeerStream:
     on_open: Callable[[], None] = lambda: None
     """Called when sending can resume, because a peer that was reading too slowly has caught up."""
     blocked: bool = False
+    memo: Memo | None = None
+    """The last memo of this node that was queued for the peer."""
     closed: str = ""
     """Why this node closed the stream; empty while it is open, or if the peer closed it."""
 

@@ -313,6 +313,7 @@ class GossipService(Gossip):
         self._act(self._machine.report_duplicated(self._streams.duplicates.duplicated(now), now, int(time.time())))
         self._streams.dial_seeds(self._listener.address, now)
         self._streams.end_expired()
+        self._streams.send_memo()
         if now >= self._dial_absent_at:
             self._dial_absent_at = now + self._settings.silent_node_s
             self._dial_absent()

@@ -146,6 +146,19 @@ async def test_calls_take_a_reserve_only_until_another_way_appears(tmp_path, aut
 
 
 @pytest.mark.slow
+async def test_a_memo_passes_a_reserve_only_when_that_is_needed(tmp_path, authority):
+    async with open_chain(tmp_path, authority) as (first, middle, last):
+        publish(first, no_direct_link=())
+        publish(last, no_direct_link=(), reserves=("n0",))
+        node_id = last.identity.node_id
+        await until(lambda: first.service.has_session(node_id) and node_id not in first.service.peers())
+        first.service.leave_memo(b"")
+        assert first.service.stats().frames_sent["memo"] == 1
+        publish(middle, reserves=("n0",))
+        await until(lambda: last.service.find_memos(first.identity.node_id) == [b""])
+
+
+@pytest.mark.slow
 async def test_without_the_key_nothing_is_forwarded_and_the_node_is_named(tmp_path, authority):
     async with open_chain(tmp_path, authority, forwards=False) as (first, middle, last):
         refusal = await find_refusal(first.identity, middle, last.identity.node_id)
