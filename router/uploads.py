@@ -81,7 +81,7 @@ class LineLoad:
 
     def drain(self, duration_s: float) -> LineLoad:
         """Return the load after this time, in which the smallest mail has passed first."""
-        passed_bytes = round(duration_s * self.bytes_per_s)
+        passed_bytes = round(min(duration_s * self.bytes_per_s, sum(self.bytes_by_class)))
         left = []
         for waiting_bytes in self.bytes_by_class:
             left.append(max(0, waiting_bytes - passed_bytes))

@@ -30,6 +30,8 @@ DIVERTED_S = 2.0
 
 Some exit refuses diverted mail. A peer's ordinary mail could use that exit, so it would not have to wait.
 """
+GOSSIP_LAG_S = 5.0
+"""A peer's advertisement is taken to be newer than a reply of that peer which is this old."""
 NO_LOAD = ClassLoad("", 0, 0)
 NO_TRAFFIC = Traffic()
 
@@ -121,6 +123,7 @@ class Backlogs:
         `ages_s` says for how long the oldest mail of some classes has waited for its turn. Rates are advertised in
         thousandths of a message a second (`mmps`).
         """
+        self._forget_drained_lines(now)
         self._traffic = {
             class_id: traffic
             for class_id, traffic in self._traffic.items()
@@ -143,6 +146,15 @@ class Backlogs:
             )
             loads.append(load)
         return tuple(loads)
+
+    def _forget_drained_lines(self, now: float) -> None:
+        """Forget the load of a peer's lines if it has no mail left, as after an operator has removed that."""
+        narrow = [(class_id, traffic) for class_id, traffic in self._traffic.items() if traffic.has_narrow_peers]
+        for class_id, traffic in narrow:
+            for (node_id, *_), credit in traffic.credits.items():
+                is_empty = not self.get_peer_load(node_id, class_id).backlog_count
+                if credit.line is not None and is_empty and now - credit.granted_at > GOSSIP_LAG_S:
+                    credit.line = credit.line.drain(math.inf)
 
     def _select_advertised(self) -> set[str]:
         """Return the ids of all routes with mail, and of the domains with the most mail."""

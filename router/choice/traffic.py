@@ -65,6 +65,11 @@ class PeerCredit:
             return 0
         return self.count - inflight if self.count else 1 - self.inflight
 
+    def holds_mail_back(self, now: float) -> bool:
+        """Return True if the peer has asked for a pause, or its lines are still busy with this node's mail."""
+        has_busy_lines = self.line is not None and any(self.line.drain(now - self.granted_at).bytes_by_class)
+        return has_busy_lines or now < self.resumes_at
+
     def estimate_wait_s(self, now: float) -> float:
         """Return for how long the mail that waited at the peer will still keep it busy."""
         return max(0.0, self.wait_s - (now - self.granted_at))
@@ -100,10 +105,10 @@ class Traffic:
         return self.delivered.read(now) + self.forwarded.read(now)
 
     def is_idle(self, now: float) -> bool:
-        """Return True if no mail moves and no peer has asked for a pause, so that there is nothing to remember."""
+        """Return True if no mail moves and no peer holds any back, so that there is nothing to remember."""
         if self.inflight or self.delivered.read(now) or self.forwarded.read(now):
             return False
-        return all(now >= credit.resumes_at for credit in self.credits.values())
+        return not any(credit.holds_mail_back(now) for credit in self.credits.values())
 
 
 _UNUSED_CREDIT = PeerCredit()

@@ -56,7 +56,7 @@ JUST_MOVED_S = 0.4
 TRIAL_GAIN_MIN = 0.75
 """More connections add bytes if each keeps this share of the rate that each had before."""
 TRIAL_PAUSE_S = 60.0
-"""The pause after a trial in which they have added none. With less, more large messages share a narrow line."""
+"""The pause after more uploads have last added none. With less, more large messages share a narrow line."""
 THROUGHPUT_TAU_S = 4.0
 """The time constant of the bytes a second that a link has lately carried."""
 
@@ -93,12 +93,12 @@ class Parallelism:
         ratio = upload_count / self.useful_count
         if ratio < 1.25:
             self._each_bytes_per_s = each_bytes_per_s
-        elif ratio > 1.75 and self._each_bytes_per_s and now >= self._trial_at:
-            if each_bytes_per_s >= TRIAL_GAIN_MIN * self._each_bytes_per_s:
+        elif ratio > 1.75 and self._each_bytes_per_s:
+            if each_bytes_per_s < TRIAL_GAIN_MIN * self._each_bytes_per_s:
+                self._trial_at = now + TRIAL_PAUSE_S
+            elif now >= self._trial_at:
                 self.useful_count = round(upload_count)
                 self._each_bytes_per_s = each_bytes_per_s
-            else:
-                self._trial_at = now + TRIAL_PAUSE_S
 
 
 @dataclass(slots=True)

@@ -156,3 +156,28 @@ def test_the_graph_shows_the_lines_of_all_nodes():
         assert own["bytes_per_s"] == pytest.approx(MB, rel=0.4)
         assert "bandwidth_bytes_per_s" not in own
         assert mesh.health() == []
+
+
+def declare_narrow_gateway(mesh):
+    mesh.host("main")
+    mesh.relay("branch")
+    mesh.relay("gateway", ["main"])
+    mesh.way("gateway", "main", bandwidth_mbps=1)
+
+
+def test_uploads_of_minutes_leave_the_backlog_at_its_first_node_and_are_no_finding():
+    with Mesh() as mesh:
+        declare_narrow_gateway(mesh)
+        send(mesh, "branch", 8, 15 * MB)
+        mesh.run(260)
+        assert mesh.delivered == 2
+        assert mesh.taken("branch", "gateway") <= mesh.delivered + 4
+        assert mesh.health() == []
+
+
+def test_a_peer_gets_mail_again_as_soon_as_its_line_is_wide():
+    with Mesh() as mesh:
+        declare_narrow_gateway(mesh)
+        send(mesh, "branch", 12, 15 * MB)
+        mesh.run(30).way("gateway", "main", bandwidth_mbps=1000)
+        assert mesh.run(15).delivered == 12
