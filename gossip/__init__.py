@@ -3,5 +3,5 @@
 Every node holds a link-state database. Only the origin of a record issues, numbers and signs it. Records spread over
 one stream for each pair of neighbours, and the nodes detect lost sessions. `gossip.protocol.machine` is the protocol as
 a state machine without I/O, and `gossip.transport.service` runs it on grpc.aio. Nothing here depends on SMTP or
-routing. `docs/architecture.md` describes the protocol.
+routing. `docs/routing-internals.md` describes the protocol.
 """

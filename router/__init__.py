@@ -1,4 +1,4 @@
-"""Chooses the next hop of each message, and explains the choice. `docs/architecture.md` has a worked example.
+"""Chooses the next hop of each message, and explains the choice. `docs/routing-internals.md` has a worked example.
 
 A message comes here from the routing sink, `MeshRouter` in `smtp_edge.sinks.engine.mesh_router`, which calls
 `RoutingEngine.pick`. `choice.next_hop` has the steps of the choice, and `choice.gate` says which hops may be used.

@@ -380,7 +380,7 @@ class Cause(enum.StrEnum):
         title="mail keeps coming back",
         step="Correct the route's smart hosts or the domain's MX records.",
         text="""
-            Mail that has left the cluster [keeps coming back](configuration.md#loops). After a few rounds it gets 451,
+            Mail that has left the cluster [keeps coming back](mail-flow.md#loops). After a few rounds it gets 451,
             and waits. Correct the route's smart hosts, the domain's MX records, or `mx.own_names`. If the finding names
             a sink, keep it from answering the node's own mail. The finding stays for 15 minutes.
 
@@ -1272,8 +1272,8 @@ class Cause(enum.StrEnum):
         step="Merge routes that have the same hosts.",
         text="""
             A smart host has more routes, or the node has more accounts, than
-            [gossip carries](architecture.md#bounds-of-the-gossip-database). Mail flows, but the further routes cannot
-            fail over through this node, and limits may not be used fully. Merge routes that differ only in their
+            [gossip carries](routing-internals.md#bounds-of-the-gossip-database). Mail flows, but the further routes
+            cannot fail over through this node, and limits may not be used fully. Merge routes that differ only in their
             `domains` or `senders`, or divide the customers among several clusters.
         """,
     )
@@ -1284,7 +1284,7 @@ class Cause(enum.StrEnum):
         title="several nodes run the sink {}",
         step="Move the sink to the node.toml of one node.",
         text="""
-            Several nodes run a sink that must be alone, such as [`lists`](builtin-sinks.md#lists) with the same list.
+            Several nodes run a sink that must be alone, such as [`lists`](lists.md) with the same list.
             Each keeps its own members, so a post reaches only some of them. Ask each node for `members`. Then keep the
             sink in the `node.toml` of only one node, route its mail there as in [the example](company.md), and `add`
             the missing members. With the Helm chart, give the sink a release of its own with one replica.

@@ -34,7 +34,7 @@ class Caller:
     is_for_reader: bool = False
     """True if the caller forwards the call of somebody who may only read."""
     is_for_mail_reader: bool = False
-    """True if the caller forwards the call of somebody who may read mail. Releases up to 0.7.0 never say so."""
+    """True if the caller forwards the call of somebody who may read mail."""
 
 
 def refuse_orders(caller: Caller, admin: AdminSettings) -> str:

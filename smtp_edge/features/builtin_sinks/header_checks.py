@@ -58,7 +58,7 @@ class HeaderChecks(Sink):
         mime_tables: The tables for the headers of MIME parts and attached messages, for example to refuse file names.
             If set, they also get the message's `Content-` fields and `MIME-Version`.
         remove: Names of fields that are always removed.
-        own_mail: Also edit the header of [bounces and the mail of sinks](configuration.md#mail-flow), which are never
+        own_mail: Also edit the header of [bounces and the mail of sinks](mail-flow.md), which are never
             refused or held.
         strangers: Let an action change the From address of a [stranger's](glossary.md#other-words) mail too.
     """

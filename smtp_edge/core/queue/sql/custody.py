@@ -17,8 +17,7 @@ on the other. Where the numbers are equal or unknown, both nodes keep the messag
 Numbers are compared as pairs. Transfers count first, so that a peer which received a message from a dead node outranks
 the heir of that node, and recognises the heir's transfer as a repeat.
 
-Both parts are in the JSON document of an entry, which copies and export files carry unchanged. Early 0.1.0 builds
-ignore `adoptions`, so the stored formats need no new version.
+Both parts are in the JSON document of an entry, which copies and export files carry unchanged.
 """
 
 import json

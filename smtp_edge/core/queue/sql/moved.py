@@ -1,8 +1,8 @@
 """SQL that keeps mail which has moved to another queue out of the totals of relayed, failed and expired mail.
 
-When a message is taken over or exported, its open deliveries are stored as `failed`, which early 0.1.0 builds can read,
-and their reason says how the message went. The other queue gets the whole message, also the deliveries that had
-ended before. So all deliveries of the message count as `MOVED` here, and the cluster counts each outcome once.
+When a message is taken over or exported, its open deliveries are stored as `failed`, and their reason says how the
+message went. The other queue gets the whole message, also the deliveries that had ended before. So all deliveries of
+the message count as `MOVED` here, and the cluster counts each outcome once.
 """
 
 from collections.abc import Sequence

@@ -92,8 +92,8 @@ ALTER TABLE delivery ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0
 }
 """The statements that complete `SCHEMA`. Each group runs when a queue without the column in its key is opened.
 
-They need no new schema version, because releases before 0.2.0 can still use the tables. In PostgreSQL a new version
-would keep nodes of those releases from taking over this node's mail.
+They need no new schema version, because the last release can still use the tables. In PostgreSQL a new version would
+keep its nodes from taking over this node's mail.
 """
 AGE_INDEX_NAME = "delivery_lane_age"
 AGE_INDEX = f"""\

@@ -1,8 +1,7 @@
 """Creates the tables of sql/rows.py, or completes those of an earlier release, in one transaction.
 
-A release refuses a database with a higher schema version than its own. All changes so far are ones that every release
-since 0.1.0 can ignore, and were therefore made without a new version (`ADDITIONS`, `AGE_INDEX`,
-`FINDING_TABLES`).
+A release refuses a database with a higher schema version than its own. So a change that the last release can ignore is
+made without a new version (`ADDITIONS`, `AGE_INDEX`, `FINDING_TABLES`), which keeps a rollback possible.
 """
 
 from sqlite3 import Connection

@@ -220,7 +220,7 @@ def test_a_command_takes_the_folder_of_a_client_certificate(networked, folder, m
 
 def test_every_kind_of_event_and_state_is_in_the_manual() -> None:
     events, states = (Path(f"docs/{page}.md").read_text("utf-8") for page in ("automation", "queue-internals"))
-    events += Path("docs/architecture.md").read_text("utf-8").partition("# Events of gossip")[2]
+    events += Path("docs/routing-internals.md").read_text("utf-8").partition("# Events of gossip")[2]
     assert [kind.value for kind in EventKind if f"`{kind.value}`" not in events] == []
     assert [name for name in (*(state.value for state in DeliveryState), CORRUPT) if f"`{name}`" not in states] == []
 

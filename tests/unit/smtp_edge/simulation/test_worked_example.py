@@ -1,4 +1,4 @@
-"""The three relays of `docs/architecture.md` behave as that page says."""
+"""The three relays of `docs/routing-internals.md` behave as that page says."""
 
 import pytest
 

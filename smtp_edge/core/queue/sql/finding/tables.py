@@ -5,8 +5,7 @@
     tally          counts and the page of the outage log for each quarter of an hour (tallies.py)
     presence       when each member of the cluster was running (presence.py)
 
-No delivery depends on these tables. They begin empty, so creating them takes no time, and early 0.1.0 builds ignore
-them.
+No delivery depends on these tables. They begin empty, so creating them takes no time.
 """
 
 import json

@@ -1,8 +1,7 @@
 """SQL that stores and reads the counts of each quarter of an hour (see `queue.tally`).
 
 Each process writes rows of its own, so a restarted node need not read the earlier counts. Reports add the rows up.
-The pages of `queue.outage_log` are further rows, which releases before 0.5.0 read as empty counts and prune with the
-others.
+The pages of `queue.outage_log` are further rows, which are pruned with the others.
 """
 
 import contextlib
