@@ -154,6 +154,10 @@ def _count_sent_bytes(node: Node) -> Counter[SentBytes]:
     for link in links:
         labels = (link.hop.id, link.label) if link in named else (OTHER, OTHER)
         counts[SentBytes(*labels, "mail")] += link.line.carried_bytes
+    names = {link.hop: link.label for link in links}
+    for keeper, size_bytes in node.copies.sent_bytes.items():
+        hop = Hop(HopKind.PEER, keeper)
+        counts[SentBytes(hop.id, names.get(hop, keeper), "copies")] = size_bytes
     return counts
 
 

@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from smtp_edge.admin.calls.queue import get_message, get_queue, why
+from smtp_edge.admin.metrics.sample import _count_sent_bytes
 from smtp_edge.admin.responses.drain_progress import read_progress
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli.mail.queue_tables import show_message, show_queue
@@ -1074,7 +1075,8 @@ def test_small_mail_passes_a_large_message_quickly_even_on_a_narrow_line(build: 
     site.mesh.run(1)
     assert max(measure_small(site, "a") for _ in range(5)) < 1.5
     site.until(lambda: site.mesh.accepted == 6)
-    assert 2_500_000 < site.relays["a"].node.copies.feed.sent_bytes[keeper.node_id] < 2_550_000
+    counts = _count_sent_bytes(site.relays["a"].node)
+    assert 2_500_000 < counts[f"peer:{keeper.node_id}", keeper.name, "copies"] < 2_550_000
 
 
 def test_a_large_message_goes_to_the_next_keeper_if_the_first_dies_in_the_middle(build: Callable[..., Site]) -> None:
