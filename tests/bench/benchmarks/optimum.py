@@ -195,8 +195,8 @@ def play_lines(trial: Trial) -> Result:
     layout = draw_layout_with_lines(trial.seed, trial.route_count)
     rng = random.Random(f"overload of lines {trial.seed}")
     entries, full_load = _draw_load(layout, rng)
-    since = 1.5 * trial.timing.calm[0]
-    until = since + trial.timing.healed[1]
+    since = trial.timing.calm[0]
+    until = trial.timing.healed[0]
     with _open_mesh(trial, layout) as mesh:
         supply: dict[tuple[str, str], float] = dict.fromkeys(itertools.product(layout.sites, layout.routes), 0.0)
         for (relay, route), mps in full_load.items():
