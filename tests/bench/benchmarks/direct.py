@@ -4,7 +4,7 @@
     python3 deploy/run.py bench direct --mode parts [--cases usual] [--messages 20000] [--rounds 3]
     python3 deploy/run.py bench direct --mode counts [--cases new] [--release COMMIT]
     python3 deploy/run.py bench direct --mode age [--messages 20000] [--rest 600]
-    python3 deploy/run.py bench direct --mode soak [--minutes 20] [--rate 40] [--cases new]
+    python3 deploy/run.py bench direct --mode soak [--minutes 20] [--rate 40] [--domains 20000]
 
     case     the mail                                                          the MX hosts
     usual    goes to a long tail of domains, 60 % of it at four operators      offer STARTTLS, 20 to 150 ms away
@@ -23,14 +23,15 @@ kernel. It needs perf and py-spy; `tests/bench/lab/relays/sampling.py` has the m
 
 `counts` prints the instructions for a message, for which a node runs some minutes under callgrind (Debian's package
 valgrind). `age` lets a node rest after its new domains, and then gives it as many again. `soak` gives two nodes with
-DKIM, a sender limit and delivery events a new sender and a new domain with every message. Meanwhile they are
-reloaded with other settings and answer commands. It prints their memory, file descriptors and tasks.
+DKIM, a sender limit and delivery events a new sender with every message, and `--domains` domains in turn. Meanwhile
+they are reloaded with other settings and answer commands. It prints their memory, file descriptors and tasks.
 
 The exit status is 1 if a bar is missed. Everything runs in a network namespace of its own. Needs root and Postfix.
 """
 
 import argparse
 import asyncio
+import itertools
 import os
 import re
 import statistics
@@ -311,7 +312,7 @@ async def soak(internet: Internet, place: Ground, arguments: argparse.Namespace)
     """Print the usage of two nodes at `SOAK_POINTS` times, and return whether it has levelled off."""
     more = (production.DKIM + LIMIT + production.EVENTS).format(files=place.memory, endpoint=production.ENDPOINT_PORT)
     count = round(60 * arguments.minutes * arguments.rate / SOAK_POINTS)
-    domains = CASES[arguments.cases[0] if len(arguments.cases) == 1 else "new"]()
+    domains = itertools.cycle(itertools.islice(list_new_domains(), arguments.messages))
     curves: tuple[list[Usage], list[Usage]] = [], []
     with (
         production.serving(place) as endpoint,

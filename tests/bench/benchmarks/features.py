@@ -3,9 +3,9 @@
     python3 deploy/run.py bench features [PATTERN ...] [--short] [--rounds 1] [--commit COMMIT]
 
 A pattern such as `queue` or `table/*` selects cases; `--list` names them. Figures are CPU seconds of the command and of
-the relay together. Postfix takes part at the larger size. The exit code is 1 if ten times the size costs more than
-twelve times as much. `--short` takes a tenth of the sizes and, without a pattern, only some cases. Needs root, and
-Debian's postfix and postfix-pcre.
+the relay together, unless a row names MiB. Postfix takes part at the larger size. The exit code is 1 if ten times the
+size costs more than twelve times as much. `--short` takes a tenth of the sizes and, without a pattern, only some cases.
+Needs root, and Debian's postfix and postfix-pcre.
 """
 
 import argparse
@@ -160,6 +160,77 @@ def play_postfix_queue(site: Site, count: int) -> Meter:
     return meter
 
 
+def play_backlog(site: Site, size_mb: int) -> Meter:
+    """Time a backlog of messages of 100 kB, from its arrival through a crash until it has left."""
+    meter = site.prepare_node(NO_RETRIES)
+    count = size_mb * 10
+    content = _build_text(base64.b64encode(bytes(range(57))) + b"\r\n", 100_000, "base64")
+    with meter.relay:
+        with meter.row("accept and defer"):
+            send(count, lambda number: [f"reader{number}@example.net"], content, CLIENTS)
+            meter.rest(PARKED_S)
+        meter.add("peak MiB while it arrives", meter.relay.peak_mb())
+        list_queue(meter, count)
+        meter.relay.kill()
+        with meter.row("start after a crash"):
+            meter.relay.start()
+        with meter.row("deliver"), site.run_next_hop() as end, delivering(end, count):
+            meter.run("queue", "flush")
+        meter.add("peak MiB while it leaves", meter.relay.peak_mb())
+    return meter
+
+
+def play_restricted(site: Site, count: int) -> Meter:
+    """Time mail whose route has rules, and whose host a table names."""
+    table_sink = _use("transport", 'tables = ["inline:{example.net=smtp:[sink]}"], hosts = { "[sink]" = "sink" }')
+    meter = site.prepare_node(NO_RETRIES + table_sink)
+    path = meter.home / "node.toml"
+    path.write_text(path.read_text().replace('via = ["sink"]', 'via = ["sink"]\nforbid_tags = ["abroad"]'))
+    with meter.relay:
+        with meter.row("accept and defer"):
+            send(count, lambda number: [f"reader{number}@example.net"], clients=CLIENTS)
+            meter.rest(PARKED_S)
+        meter.time("health", "health", codes=(0, 1, 2))
+        meter.time("queue move --to-class", "queue", "move", "--to-class", "default", "--class", "default")
+        with meter.row("queue move --to-class"):
+            meter.rest(PARKED_S)
+        with meter.row("deliver"), site.run_next_hop() as end, delivering(end, count):
+            meter.run("queue", "flush")
+    return meter
+
+
+def play_recipients(site: Site, count: int) -> Meter:
+    """Time the answers about one message whose recipients have different fates."""
+    meter = site.prepare_node(NO_RETRIES, listener=f"recipients_max = {count}")
+    with meter.relay:
+        send(1, lambda _: [f"reader{number}@d{number % 3}.example.net" for number in range(count)])
+        meter.rest(PARKED_S)
+        queue_id = meter.run("postqueue", "-p")[0].splitlines()[1].split()[0].rstrip("*")
+        meter.time("hold a third", "queue", "hold", "--domain", "d1.example.net")
+        meter.time("remove a third", "queue", "remove", "--domain", "d2.example.net", "--yes")
+        meter.time("why", "why", queue_id)
+        meter.time("queue show", "queue", "show", queue_id)
+        meter.time("find ADDRESS", "find", "reader7@d1.example.net")
+        meter.time("find ID", "find", queue_id)
+        meter.time("queue list", "queue", "list")
+    return meter
+
+
+def play_stop(site: Site, count: int) -> Meter:
+    """Time the commands for a stopped sender who has much mail."""
+    meter = site.prepare_node(NO_RETRIES)
+    with meter.relay:
+        send(count, lambda number: [f"reader{number}@example.net"], clients=CLIENTS)
+        meter.rest(PARKED_S)
+        meter.time("sender stop", "sender", "stop", "domain:example.org")
+        with meter.row("sender stop"):
+            meter.rest()
+        meter.time("sender list", "sender", "list")
+        meter.time("health", "health", codes=(0, 1, 2))
+        meter.time("sender remove", "sender", "remove", "domain:example.org")
+    return meter
+
+
 # -- tables ------------------------------------------------------------------------------------------------------------
 
 
@@ -292,6 +363,28 @@ def play_users(site: Site, count: int) -> Meter:
     return meter
 
 
+def play_sessions(site: Site, count: int) -> Meter:
+    """Time a change of the users file while many sessions are logged in."""
+    hashed = subprocess.check_output([*own.COMMAND, "hash-password"], input="bench", text=True, env=own.environment())
+    path = site.place.disk / "users"
+    path.touch(0o600)
+    path.write_text(f"app:{hashed.strip()}\n")
+    pem = write_pem(site.place.disk / "tls.pem")
+    meter = site.prepare_node(listener=f'tls = "starttls"\ncertificate = "{pem}"\nauth_users = "{path}"')
+    with site.run_next_hop() as end, meter.relay, contextlib.ExitStack() as stack:
+        sessions = [stack.enter_context(smtplib.SMTP("127.0.0.1", PORT, "client.test", STALL_S)) for _ in range(count)]
+        with meter.row("log in"):
+            for session in sessions:
+                session.starttls()
+                session.login("app", "bench")
+        path.write_text(f"app:{hashed.strip()}\nother:{hashed.strip()}\n")
+        meter.time("a user is added", "reload")
+        with meter.row("a message in each"), delivering(end, count):
+            for session in sessions:
+                session.sendmail("app@example.org", "reader@example.net", MESSAGE)
+    return meter
+
+
 # -- single messages ---------------------------------------------------------------------------------------------------
 
 
@@ -398,11 +491,16 @@ def play_simulation(site: Site, duration_s: int) -> Meter:
 
 CASES = {
     "queue": Case(1000, play_queue, play_postfix_queue),
+    "backlog": Case(100, play_backlog),
+    "restricted": Case(500, play_restricted),
+    "recipients": Case(100, play_recipients),
+    "stop": Case(500, play_stop),
     **{
         f"table/{name}": Case(item.size, item.play, item.play_postfix if item.parameter else None)
         for name, item in TABLES.items()
     },
     "table/users": Case(10_000, play_users),
+    "sessions": Case(20, play_sessions),
     "message/plain": Case(2000, partial(play_contents, ""), play_postfix_contents),
     "message/dkim": Case(2000, partial(play_contents, DKIM)),
     "message/edits": Case(2000, partial(play_contents, EDITS)),

@@ -30,7 +30,7 @@ In `equal` and `seven`, both relays sign the same bytes.
     line       as `html`, but in one long line                        OpenDKIM
     raw        as `html`, but submitted by HTTP as a whole message    as `html`
     json       as `html`, but submitted by HTTP as JSON               as `html`
-    small      all three, but 4 KiB submitted by HTTP as JSON         as `all`
+    small      as `stored`, but submitted by HTTP as JSON         as `stored`
     large      all three, with a tenth as many messages of 200 KiB    OpenDKIM
     huge       all three, with a fiftieth as many messages of 5 MB    OpenDKIM
     largest    all three, and each client sends one message of 25 MB  OpenDKIM
@@ -186,7 +186,7 @@ CASES = {
     "line": replace(HTML, build=mail.build_long_line),
     "raw": replace(HTML, media_type="message/rfc822"),
     "json": replace(HTML, media_type="application/json", build=mail.build_json),
-    "small": Case(media_type="application/json", build=mail.build_json_text),
+    "small": Case((), media_type="application/json", build=mail.build_json_text),
     "large": Case(mix=Mix(200 * KIB), divisor=10),
     "huge": Case(mix=Mix(5_000_000), divisor=50, small_mail=True),
     "largest": Case(mix=Mix(25_000_000), divisor=1_000_000),
