@@ -16,7 +16,7 @@ from smtp_edge.tools.web.charts import build_charts
 from smtp_edge.tools.web.history import convert_outages
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.e2e.joined_cluster import NAMES, JoinedCluster
-from tests.support.processes.browser import CHROMIUM, launch, list_overlaps
+from tests.support.processes.browser import CHROMIUM, launch, list_crossings, list_overlaps
 from tests.support.processes.scene import wait_until
 
 PATIENCE_MS = 30_000
@@ -308,10 +308,30 @@ def test_the_keyboard_selects_a_link_of_the_graph_and_no_labels_overlap(page: Pa
     )
     for width in (360, 1280):
         page.set_viewport_size({"width": width, "height": 720})
-        assert list_overlaps(page) == []
+        assert list_overlaps(page) == list_crossings(page) == []
     press(page, panel.get_by_role("button", name="Close"))
     expect(panel).to_have_count(0)
     expect(label).to_be_focused()
+
+
+def test_no_line_of_a_mesh_crosses_a_box(page: Page) -> None:
+    def draw_as_mesh(route) -> None:
+        """Put the nodes in a row, so that lines lead back, and past a column."""
+        answer = route.fetch().json()
+        answer["result"]["columns"] = [[name] for name in NAMES]
+        route.fulfill(json=answer)
+
+    with open_tab(page) as tab:
+        tab.route("**/graph?*", draw_as_mesh)
+        tab.goto(page.url.partition("#")[0])
+        columns = tab.locator(".graph .column")
+        expect(columns).to_have_count(len(NAMES))
+        for width, place_count in ((1280, len(NAMES)), (390, 1)):
+            tab.set_viewport_size({"width": width, "height": 720})
+            tab.evaluate("new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+            assert len(set(columns.evaluate_all("all => all.map(column => column.offsetLeft)"))) == place_count
+            assert list_overlaps(tab) == list_crossings(tab) == []
+        tab.unroute_all(behavior="ignoreErrors")
 
 
 def test_a_script_stops_and_resumes_a_sender_by_the_short_form(cluster: JoinedCluster, page: Page) -> None:

@@ -10,6 +10,7 @@ from smtp_edge.admin.client.outages import DAY_S, gather_sightings, merge_sighti
 from smtp_edge.admin.client.rates import Rates, read_counters
 from smtp_edge.admin.client.sample import Sample, read_sample
 from smtp_edge.tools.web.advice import explain_cause
+from smtp_edge.tools.web.columns import LinkMemory
 from smtp_edge.tools.web.graph import build_graph, list_routes
 from smtp_edge.tools.web.history import convert_outages
 from smtp_edge.tools.web.nodes import Json, Nodes, RequestError
@@ -33,6 +34,7 @@ class LivePage:
         self.is_sandbox = is_sandbox
         self.page: Json = {"error": ""}
         """Until a node has answered, the only key is `error`."""
+        self._links = LinkMemory()
         self._rates = Rates()
         self._sample: Sample | None = None
         self._outages: Json = {"events": []}
@@ -94,7 +96,7 @@ class LivePage:
         await self.choose_node()
         assert self._sample is not None
         route = route or next(iter(self.page["routes"]), "")
-        graph = build_graph(self._sample, self._rates.read(), self.page["relays"], route)
+        graph = build_graph(self._sample, self._rates.read(), self.page["relays"], route, self._links.worked)
         return graph | {"age_s": time.time() - self._sample.at}
 
     def _take(self, sample: Sample) -> None:
@@ -106,5 +108,6 @@ class LivePage:
             finding["help"] = explain_cause(finding["cause"])
         stopped = {route for finding in sample.findings for route in finding.routes}
         routes = list_routes(page["classes"], stopped, sample.relays.values())
+        self._links.record(sample.links, page["relays"])
         self._sample = sample
         self.page = {**page, **self._outages, "routes": routes, "error": ""}

@@ -6,6 +6,7 @@ from router.decision import HopState
 from smtp_edge.admin.client.health import NodeState
 from smtp_edge.admin.client.rates import Key
 from smtp_edge.admin.client.sample import Sample
+from smtp_edge.tools.web.columns import LinkMemory, arrange
 from smtp_edge.tools.web.graph import build_graph, list_routes
 from smtp_edge.tools.web.page_data import build_page
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -19,13 +20,13 @@ def row(*hops, class_id="default", **fields):
     return pb.RouteEntry(class_id=class_id, exits=["host:main", "host:spare"], next_hops=hops, **fields)
 
 
-def build(rows, flows=(), links=(), route="default"):
+def build(rows, flows=(), links=(), route="default", worked=frozendict()):
     nodes = [pb.Node(node_id=name, name=name, state="up") for name in "ab"]
     tables = {name: pb.GetRoutesResponse(routes=own) for name, own in rows.items()}
     relays = {name: NodeState(pb.GetStatusResponse(), pb.GetQueueResponse(), table) for name, table in tables.items()}
     sample = Sample(0.0, "a", nodes, links, relays)
     rates = {Key(*flow.split(), "accepted"): 2.0 for flow in flows}
-    return build_graph(sample, rates, build_page(sample, rates)["relays"], route)
+    return build_graph(sample, rates, build_page(sample, rates)["relays"], route, worked)
 
 
 def test_the_providers_of_the_route_stand_by_tier_and_only_one_with_its_mail_is_in_use():
@@ -64,6 +65,38 @@ def test_a_node_that_does_not_answer_has_the_links_that_gossip_knows_with_their_
     heard = pb.Link(origin_name="b", hop="host:main", classes=["default"], age_s=40, reliability=0.5, samples=20)
     (link,) = build({"a": []}, links=[heard])["links"]
     assert [link[key] for key in ("from", "age_s", "reliability", "tone")] == ["b", 40, 0.5, "warn"]
+
+
+def test_a_link_has_its_bytes_and_says_whether_it_is_full_or_a_reserve():
+    (link,) = build({"a": [row(hop("peer:b", bytes_per_s=1500.4, full=True, is_reserve=True))]})["links"]
+    assert [link[key] for key in ("bytes_per_s", "is_full", "is_reserve")] == [1500, True, True]
+
+
+@pytest.mark.parametrize(
+    ("with_exit", "joined", "columns"),
+    [
+        ("abcde", "ab bc", "abcde"),
+        ("", "ab bc", "abcde"),
+        ("de", "ac bc cd ec", "ab c de"),
+        ("de", "ae bd ce", "bac de"),
+        ("e", "de cd", "cab d e"),
+    ],
+)
+def test_nodes_stand_by_their_distance_from_the_providers(with_exit, joined, columns):
+    assert " ".join(map("".join, arrange("abcde", with_exit, joined.split()))) == columns
+
+
+@pytest.mark.parametrize(
+    ("has_never_answered", "has_worked", "columns"),
+    [(False, False, [["a", "b"]]), (True, False, [["b"], ["a"]]), (True, True, [["a", "b"]])],
+)
+def test_a_node_keeps_its_place_while_a_link_that_has_worked_is_down(has_never_answered, has_worked, columns):
+    down = pb.Link(origin_name="b", hop="host:main", state="down", has_never_answered=has_never_answered)
+    memory = LinkMemory()
+    memory.record([pb.Link(origin_name="b", hop="host:main", state="up")] if has_worked else [], [])
+    memory.record([down], [])
+    rows = {"a": [row(hop("host:main"))], "b": [row(hop("host:main", "down"), hop("peer:a"))]}
+    assert build(rows, links=[down], worked=memory.worked)["columns"] == columns
 
 
 def test_direct_delivery_is_one_route_that_a_dead_domain_does_not_stop():
