@@ -54,8 +54,11 @@ class _IdleChannel(NamedTuple):
     """A connection to a member that is kept for the next call."""
 
     channel: grpc.aio.Channel
-    opened_with: tuple[str, int, MemberState, bytes, bytes]
-    """The member's address, epoch and state, and this node's certificates. They must still hold for a reuse."""
+    opened_with: tuple[str, int, MemberState, bool, bytes, bytes]
+    """The member's address, epoch and state, whether the link is a reserve, and this node's certificates.
+
+    They must still hold for a reuse.
+    """
 
 
 class Forwarder:
@@ -161,7 +164,8 @@ class Forwarder:
         identity = self._node.identity
         peer = member.node_id
         address = member.gossip_address
-        opened_with = (address, member.epoch, member.state, identity.certificate_pem, identity.ca_pem)
+        is_reserve = self._node.gossip.is_reserve(peer)
+        opened_with = (address, member.epoch, member.state, is_reserve, identity.certificate_pem, identity.ca_pem)
         idle = self._idle.pop(peer, None)
         channel = None
         dialled = address

@@ -44,7 +44,11 @@ async def test_a_member_is_reached_at_its_new_address(sign: str, monkeypatch: py
 
     monkeypatch.setattr(forwarding, "open_channel", open_channel)
     gossip = SimpleNamespace(
-        members=members, find_address=find_address, is_distant=lambda _node: False, estimate_delay_s=lambda _node: 0.0
+        members=members,
+        find_address=find_address,
+        is_reserve=lambda _node: False,
+        is_distant=lambda _node: False,
+        estimate_delay_s=lambda _node: 0.0,
     )
     node = SimpleNamespace(identity=SimpleNamespace(certificate_pem=b"", ca_pem=b""), gossip=gossip)
     forwarder, request = forwarding.Forwarder(cast(Any, node)), pb.ForwardRequest(node_id=PEER, method="GetStatus")
