@@ -51,6 +51,7 @@ NEEDS = {
     CandidateVerdict.NO_TRANSIT: "to accept mail for other nodes again",
     CandidateVerdict.DRAINING: "the end of its drain (`smtpmesh host undrain`)",
     CandidateVerdict.STANDBY: "that this node reaches none of its direct users",
+    CandidateVerdict.RESERVE: "that no other path works",
     CandidateVerdict.PINNED_ELSEWHERE: "the end of the pin (`smtpmesh unpin`)",
     CandidateVerdict.NOT_DUE: "the time of the next attempt",
 }
