@@ -140,6 +140,7 @@ class Usage(NamedTuple):
     """What a node holds at one time."""
 
     memory_mib: float
+    """Without the pages of files, which the kernel takes back when other programs need them."""
     files: int
     tasks: int
 
@@ -323,7 +324,7 @@ async def soak(internet: Internet, place: Ground, arguments: argparse.Namespace)
             sending = internet.send([one.port, two.port], domains, count, arguments.rate)
             await asyncio.gather(sending, asyncio.to_thread(operate, (one, two)[point % 2], point))
             for curve, node in zip(curves, (one, two), strict=True):
-                curve.append(Usage(round(node.memory_mb(), 1), node.files_count(), node.tasks_count()))
+                curve.append(Usage(round(node.heap_mb(), 1), node.files_count(), node.tasks_count()))
             print(f"{point * count} messages:", *(curve[-1] for curve in curves), flush=True)
         print(f"{len(endpoint.ids)} events; load of the machine: {os.getloadavg()[0]:.1f}")
     bars = {}

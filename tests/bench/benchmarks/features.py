@@ -470,6 +470,18 @@ def play_routes(site: Site, count: int) -> Meter:
     return meter
 
 
+def play_links(site: Site, count: int) -> Meter:
+    link = '[[link]]\nbetween = ["n", "branch{0}-*"]\nbackup = true\n'
+    meter = site.prepare_node("".join(map(link.format, range(count))))
+    meter.add("check-config", meter.run("check-config")[1])
+    with site.run_next_hop() as end, meter.relay:
+        with meter.row(f"{MESSAGES} messages"):
+            pass_on(end, MESSAGES, "reader@example.net")
+        for command in ("health", "routes", "reload"):
+            meter.time(command, command, codes=(0, 1))
+    return meter
+
+
 def play_suppression(site: Site, count: int) -> Meter:
     meter = site.prepare_node("[feedback]\n")
     (meter.home / "bounces.csv").write_text("".join(f"gone{number}@example.com\n" for number in range(count)))
@@ -506,6 +518,7 @@ CASES = {
     "message/edits": Case(2000, partial(play_contents, EDITS)),
     "list": Case(1000, play_list),
     "routes": Case(100, play_routes),
+    "links": Case(20, play_links),
     "suppression": Case(10_000, play_suppression),
     "simulate": Case(60, play_simulation),
 }

@@ -30,7 +30,7 @@ In `equal` and `seven`, both relays sign the same bytes.
     line       as `html`, but in one long line                        OpenDKIM
     raw        as `html`, but submitted by HTTP as a whole message    as `html`
     json       as `html`, but submitted by HTTP as JSON               as `html`
-    small      as `stored`, but submitted by HTTP as JSON         as `stored`
+    small      as `stored`, but submitted by HTTP as JSON             as `stored`
     large      all three, with a tenth as many messages of 200 KiB    OpenDKIM
     huge       all three, with a fiftieth as many messages of 5 MB    OpenDKIM
     largest    all three, and each client sends one message of 25 MB  OpenDKIM

@@ -3,6 +3,8 @@
 import math
 from pathlib import Path
 
+from smtp_edge.config.file_lookup import exists
+
 ADDRESSES = Path("/proc/self/net/if_inet6")
 """Linux lists an address on each line, with its scope in the fourth column."""
 LOCAL_SCOPES = ("10", "20")
@@ -28,9 +30,9 @@ class OwnIpv6:
 
 def _read_is_configured() -> bool:
     try:
+        if not exists(ADDRESSES):
+            return not exists(ADDRESSES.with_name("route"))  # a kernel without IPv6 still lists its routes for IPv4
         lines = ADDRESSES.read_text().splitlines()
-    except FileNotFoundError:
-        return not ADDRESSES.with_name("route").exists()  # a kernel without IPv6 still lists its routes for IPv4
     except OSError:
         return True
     return any(line.split()[3] not in LOCAL_SCOPES for line in lines)

@@ -160,9 +160,13 @@ class Relay:
                 total += int(Path(f"/proc/{pid}/statm").read_text().split()[1])
         return total * PAGE_BYTES / MIB
 
+    def heap_mb(self) -> float:
+        """Return the resident memory of all processes that no file backs."""
+        return sum(_read_kib(pid, "RssAnon:") for pid in self.processes()) / 1024
+
     def peak_mb(self) -> float:
         """The most that was resident since then, each process at its own peak."""
-        return sum(_peak_kib(pid) for pid in self.processes()) / 1024
+        return sum(_read_kib(pid, "VmHWM:") for pid in self.processes()) / 1024
 
     def files_count(self) -> int:
         """Open file descriptors of all processes."""
@@ -194,8 +198,8 @@ def write_pem(path: Path) -> Path:
     return issue("localhost", names=("localhost",)).write(path)
 
 
-def _peak_kib(pid: int) -> int:
+def _read_kib(pid: int, label: str) -> int:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("VmHWM:"):
+        if line.startswith(label):
             return int(line.split()[1])
     return 0
