@@ -127,6 +127,20 @@ def waits_for_line(context: RoutingContext, link: MeasuredLink) -> bool:
     return link in context.too_narrow or not link.has_room(context.query.size_bytes, context.now)
 
 
+def passes_soon(context: RoutingContext, exits: Sequence[MeasuredLink], backlogs: Backlogs) -> bool:
+    """Return True if some exits need little time for the large mail that waits here, so that it should stay.
+
+    Credit lets a peer's mail arrive in bunches. Passing these on would use up lines, and leave the exits idle later.
+    """
+    if context.query.size_bytes < UPLOAD_BYTES_MIN:
+        return False
+    usable = [link for link in exits if link.hop not in context.exclusions and link not in context.too_narrow]
+    lines = [link.line for link in usable if link.is_moving(context.now)]
+    bytes_per_s = sum(line.estimate_throughput(context.now) for line in lines)
+    ahead_bytes = (context.waiting_count - 1) * backlogs.read_traffic(context.query.class_id).mean_bytes
+    return ahead_bytes < CREDIT_HORIZON_S * bytes_per_s
+
+
 def keeps_mail(context: RoutingContext, link: MeasuredLink) -> bool:
     """Return True if a message waits for the line to an exit, and does not overflow to a dearer or a later exit.
 
