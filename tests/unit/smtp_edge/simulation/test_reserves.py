@@ -10,6 +10,7 @@ from gossip.status import EventKind, MemberState
 from smtp_edge.base.monitoring.causes import WARNING, Cause
 from smtp_edge.simulation import HostReply, Mesh
 from smtpmesh.admin.v1 import admin_pb2 as pb
+from tests.long_form import for_release
 from tests.unit.smtp_edge.simulation.admin_calls import ask_for
 
 pytestmark = pytest.mark.slow
@@ -72,7 +73,7 @@ FAILURES = {
 }
 
 
-@pytest.mark.parametrize("failure", FAILURES)
+@pytest.mark.parametrize("failure", ["cut", "hangs", "dead", *for_release("blocked", "further on", "drained")])
 def test_mail_takes_the_reserve_only_during_a_failure_which_the_warning_names(mesh, failure):
     fail, repair, cause = FAILURES[failure]
     declare(mesh)
@@ -162,7 +163,7 @@ def test_the_warning_lasts_through_an_outage_with_rare_mail(mesh):
     assert list_texts(mesh.run(50), Cause.RESERVE_IN_USE)
 
 
-@pytest.mark.parametrize(("workers", "hellos_max"), [(1, 6), (2, 2)])
+@pytest.mark.parametrize(("workers", "hellos_max"), [(1, 6), *for_release((2, 2))])
 def test_an_idle_reserve_carries_only_rare_hellos(mesh, workers, hellos_max):
     declare(mesh, workers=workers)
     here, there = ("branch", "gateway") if workers == 1 else ("branch-1", "gateway-2")
@@ -198,7 +199,7 @@ def test_a_resting_reserve_hides_no_death(mesh):
     assert mesh.run_until(lambda: find_member(mesh, "office", "branch").state is MemberState.UNREACHABLE, 12)
 
 
-@pytest.mark.parametrize(("only_mail", "limit_s"), [(False, 120), (True, 400)])
+@pytest.mark.parametrize(("only_mail", "limit_s"), [(False, 120), *for_release((True, 400))])
 def test_the_failure_of_an_idle_reserve_is_told(mesh, only_mail, limit_s):
     declare(mesh, rate_mps=0)
     mesh.run(FAILS_AT)
@@ -224,7 +225,7 @@ def test_gossip_of_a_large_cluster_finds_the_one_good_line(mesh):
     assert list(map(gossip.name_of, gossip.peers())) == ["office"]
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [1, *for_release(2, 3)])
 def test_second_copies_spare_the_reserve_and_move_back(seed):
     with Mesh(seed=seed, copies=2) as mesh:
         declare(mesh)
