@@ -5,13 +5,15 @@ with the last piece. The keeper has a copy only from then on, because it ignores
 changes keep their order. That includes later changes of the message's deliveries, of which the keeper may have a copy
 from an earlier session.
 
-Each batch has two equal budgets (batch_budget.py). The first goes to the messages that it can complete. The second goes
-in turns to the oldest uploads and to those for which a client waits, so that neither kind can starve the other.
+Each batch has two equal budgets (batch_budget.py). The first goes to the messages that it can complete, and its rest to
+the smallest other one of up to a piece. The second goes in turns to the oldest uploads and to those for which a client
+waits, so that neither kind can starve the other.
 """
 
 from collections.abc import Callable, Container, Iterable, Set
 from dataclasses import dataclass, field, replace
 
+from smtp_edge.features.copies import parts
 from smtp_edge.features.copies.capture import CopiedMessage, QueueChanges
 
 COUNT_MAX = 1000
@@ -133,7 +135,10 @@ class Uploads:
             still_open = self._list_open()  # the oldest first, without those that were just completed
             if self._prefers_awaited:
                 still_open.sort(key=is_background)
+            room_bytes = budget_bytes - sum(message.size_bytes - message.start for message in messages)
             messages += _take_next_pieces(still_open, budget_bytes)
+            if budget_bytes < parts.PART_BYTES:  # otherwise the keeper may not join fragments
+                messages += _take_fragment(smallest_first, {message.queue_id for message in messages}, room_bytes)
         return messages
 
     def _list_open(self) -> list[_Upload]:
@@ -161,6 +166,15 @@ def _take_next_pieces(uploads: Iterable[_Upload], budget_bytes: int) -> list[Cop
             break
         messages.append(_take_piece(upload, budget_bytes))
     return messages
+
+
+def _take_fragment(uploads: Iterable[_Upload], served: Container[str], room_bytes: int) -> list[CopiedMessage]:
+    """Give the rest of the first budget to the first upload that a budget of a whole piece would have completed."""
+    for upload in uploads:
+        is_waiting = upload.message.queue_id not in served
+        if is_waiting and room_bytes and upload.remaining_bytes <= parts.PART_BYTES:
+            return [_take_piece(upload, room_bytes)]
+    return []
 
 
 def _take_piece(upload: _Upload, size_bytes_max: int) -> CopiedMessage:

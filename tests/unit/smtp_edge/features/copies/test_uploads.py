@@ -53,6 +53,15 @@ def test_small_messages_pass_a_large_one_and_those_with_a_client_come_first() ->
     assert list_batches(Uploads(), store(a=30, b=6, c=7, d=8), awaited="ad") == ["da", "ba", "ac"]
 
 
+def test_a_message_of_up_to_a_piece_passes_a_large_one_although_it_exceeds_the_budget() -> None:
+    uploads = Uploads()
+    batches = [uploads.plan_batch(changes, "ab", 4) for changes in (store(a=50, b=7), QueueChanges())]
+    assert [[(item.queue_id, item.end) for item in batch.messages] for batch in batches] == [
+        [("a", 4), ("b", 4)],
+        [("b", None), ("a", 8)],
+    ]
+
+
 def test_a_backlog_and_a_large_message_with_a_client_take_turns() -> None:
     assert list_batches(Uploads(), store(a=40, b=40), awaited="b") == ["b", "a", "b", "a", "b", "ba", "a"]
 
