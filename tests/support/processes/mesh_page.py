@@ -10,7 +10,7 @@ from tests.support.processes.namespaces import Halves, ip
 from tests.support.processes.page_servers import ROOT, Site
 
 PAGE = (ROOT / "docs" / "mesh.md").read_text("utf-8").replace("\\\n", "")
-(_, PICTURE), (_, RULES), *STEPS, (_, FURTHER_SERVER) = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", PAGE)
+(_, PICTURE), (_, RULES), *STEPS, (_, FURTHER_SERVER), _RESERVE = re.findall(r"(?ms)^```(\w+)\n(.*?)^```", PAGE)
 FURTHER_RULE = "ip saddr { 192.0.2.21, 192.0.2.23 } ip daddr { 192.0.2.21, 192.0.2.23 } tcp dport { 7925, 7946 } accept"
 SERVERS = dict(sorted(re.findall(r"(\w+)  (192\.0\.2\.\d+)", PICTURE), key=lambda server: server[1]))
 ROUTING = "cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 | tee conf/*/send_redirects conf/*/rp_filter"
