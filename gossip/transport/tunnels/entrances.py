@@ -28,6 +28,8 @@ from gossip.transport.tunnels.streams import Dialler, Stream, TunnelError, copy_
 
 DIRECT_S = 0.8
 """How long a member may take to answer a direct dial, besides the time on the link, before a tunnel is used."""
+FULL_LINE_S = 5.0
+"""The same time if the link has a session, and only a reserve leads around it. A full line delays a dial by seconds."""
 CLOSED_S = 60.0
 """After a direct dial has failed, calls to that member take a tunnel at once for this long, unless that fails."""
 RETRY_REGULAR_S = 300.0
@@ -41,6 +43,8 @@ class _Target:
     """What a node remembers of a member that it has failed to dial."""
 
     closed_until: float = -math.inf
+    waited_s: float = 0.0
+    """How long the failed dial was allowed to take, besides the time on the link."""
     path: Path = ()
     """The last path that has worked."""
     failure: str = ""
@@ -117,16 +121,26 @@ class Entrances:
         return find_running(node) is not None and any(info.forwards_calls for info in filter(None, others))
 
     def _has_failed(self, node: NodeId) -> bool:
-        return node in self._targets and time.monotonic() < self._targets[node].closed_until
+        """Return True if a dial has lately failed that had as much time as one would get now."""
+        target = self._targets.get(node)
+        if target is None or time.monotonic() >= target.closed_until:
+            return False
+        return target.waited_s >= self._choose_wait_s(node)
+
+    def _choose_wait_s(self, node: NodeId) -> float:
+        return FULL_LINE_S if self._dialler.read_network().has_only_reserves_beside(node) else DIRECT_S
 
     async def _try_direct(self, node: NodeId, address: str) -> bool:
         """Return True if a member answers at its address, and otherwise remember that it has not."""
         delay_s = self._dialler.read_network().estimate_delay_s((node,))
+        wait_s = self._choose_wait_s(node)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DIRECT_S + delay_s / 2):  # half of a call's round trips suffice for this
+            async with asyncio.timeout(wait_s + delay_s / 2):  # half of a call's round trips suffice for this
                 if await self._dialler.locate(node, address) is not None:
                     return True
-        self._targets.setdefault(node, _Target()).closed_until = time.monotonic() + CLOSED_S
+        target = self._targets.setdefault(node, _Target())
+        target.closed_until = time.monotonic() + CLOSED_S
+        target.waited_s = wait_s
         return False
 
     async def _listen(self, node: NodeId, *, to_authority: bool) -> str:

@@ -59,6 +59,13 @@ class Network:
         paths = [(target,), *self.list_paths(target)] if target in self.infos else []
         return {path for path in paths if self.follows_sessions(path) and not self.has_reserve(path)}
 
+    def has_only_reserves_beside(self, target: NodeId) -> bool:
+        """Return True if the direct link is the only regular path to a member, and another path passes a reserve."""
+        has_reserves = any(info.reserves for info in self.infos.values())  # spares most clusters the search
+        if not has_reserves or self.list_regular(target) != {(target,)}:
+            return False
+        return any(map(self.has_reserve, self.list_paths(target)))
+
     def has_reserve(self, path: Path) -> bool:
         """Return True if a link of a path is a reserve."""
         infos = [self.infos[node] for node in (self.own, *path)]

@@ -17,7 +17,7 @@ from gossip.protocol.advertised import round_up_trip
 from gossip.settings import ABSTRACT_SCHEME
 from gossip.status import MemberState
 from gossip.transport.client import open_channel
-from gossip.transport.tunnels import service, stalls, streams
+from gossip.transport.tunnels import entrances, service, stalls, streams
 from gossip.transport.tunnels.paths import Network
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
 from smtpmesh.gossip.v1 import gossip_pb2_grpc as pb_grpc
@@ -143,6 +143,27 @@ async def test_calls_take_a_reserve_only_until_another_way_appears(tmp_path, aut
         assert await ask_who(first, last) == b"n0"
         assert first.service._entrances._targets[node_id].path == (middle.identity.node_id, node_id)
         assert not first.service.needs_reserve(node_id)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_failed_before", [False, True])
+async def test_calls_wait_for_a_full_line_rather_than_take_a_reserve(
+    tmp_path, authority, monkeypatch, has_failed_before
+):
+    monkeypatch.setattr(entrances, "DIRECT_S", -LIMIT_S)  # no dial is quick enough
+    monkeypatch.setattr(entrances, "FULL_LINE_S", LIMIT_S)
+    async with open_chain(tmp_path, authority) as (first, middle, last):
+        publish(first, no_direct_link=())
+        publish(last, no_direct_link=())
+        node_id = last.identity.node_id
+        await await_infos([first, middle, last])
+        await until(lambda: first.service.has_session(node_id))
+        if has_failed_before:
+            assert (await first.service.find_address(node_id, last.address)).startswith(ABSTRACT_SCHEME)
+        publish(middle, reserves=("n0",))
+        await await_infos([first, middle, last])
+        assert await first.service.find_address(node_id, last.address) == last.address
+        assert not first.service.is_distant(node_id)
 
 
 @pytest.mark.slow
