@@ -133,7 +133,8 @@ def describe_bounds(key: Key) -> str:
     rules = get_args(annotation) if get_origin(annotation) is Annotated else ()
     bounds = next((rule for rule in rules if isinstance(rule, Meta)), Meta())
     if bounds.max_length is not None:
-        return f"up to {bounds.max_length} {'characters' if _unwrap(annotation) is str else 'items'}"
+        amount = f"{bounds.max_length} {'characters' if _unwrap(annotation) is str else 'items'}"
+        return amount if bounds.min_length == bounds.max_length else f"up to {amount}"
     if bounds.le is None:
         return f"{_format_bound(key, bounds.ge)} and up" if bounds.ge else ""
     if bounds.ge is None:

@@ -28,6 +28,9 @@ class Outer(Section):
     file: Path | None = None
     mode: Literal["a", "b", "c"] = "a"
     domains: Annotated[tuple[Annotated[str, parse_domain], ...], Meta(max_length=2)] = ()
+    pair: Annotated[tuple[str, ...], Meta(min_length=2, max_length=2)] = ("a", "b")
+    some: Annotated[tuple[str, ...], Meta(min_length=1)] = ("a",)
+    word: Annotated[str, Meta(max_length=2)] = ""
     with_: dict[str, Any] = field(default_factory=dict, name="with")
     inner: tuple[Inner, ...] = ()
 
@@ -64,6 +67,10 @@ def test_values_as_people_and_templates_write_them(key: str, written: object, st
         ({"file": "a\0b"}, r"file: must be a path in quotes, not 'a\x00b'"),
         ({"mode": True}, "mode: must be one of 'a', 'b' or 'c', not true"),
         ({"domains": ["a", "b", "c"]}, "domains: must have at most 2 items, not 3"),
+        ({"pair": ["a"]}, "pair: must have 2 items, not 1"),
+        ({"pair": ["a", "b", "c"]}, "pair: must have 2 items, not 3"),
+        ({"some": []}, "some: must have at least 1 item, not 0"),
+        ({"word": "abc"}, "word: must have at most 2 characters, not 3"),
         ({"domains": ["a", 3]}, "domains[1]: must be text in quotes, not 3"),
         ({"with": []}, "with: must be a table, not []"),
         ({"with_": {}}, "with_: unknown key; did you mean with?"),
