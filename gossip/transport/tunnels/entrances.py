@@ -8,7 +8,6 @@ ended when another way returns.
 """
 
 import asyncio
-import contextlib
 import math
 import os
 import secrets
@@ -30,6 +29,8 @@ DIRECT_S = 0.8
 """How long a member may take to answer a direct dial, besides the time on the link, before a tunnel is used."""
 FULL_LINE_S = 5.0
 """The same time if the link has a session, and only a reserve leads around it. A full line delays a dial by seconds."""
+DIAL_REVIEW_S = 0.2
+"""The time between two checks whether a dial is still worth the longer wait."""
 CLOSED_S = 60.0
 """After a direct dial has failed, calls to that member take a tunnel at once for this long, unless that fails."""
 RETRY_REGULAR_S = 300.0
@@ -133,11 +134,19 @@ class Entrances:
     async def _try_direct(self, node: NodeId, address: str) -> bool:
         """Return True if a member answers at its address, and otherwise remember that it has not."""
         delay_s = self._dialler.read_network().estimate_delay_s((node,))
-        wait_s = self._choose_wait_s(node)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s + delay_s / 2):  # half of a call's round trips suffice for this
-                if await self._dialler.locate(node, address) is not None:
-                    return True
+        began_at = time.monotonic()
+        dial = asyncio.create_task(self._dialler.locate(node, address))
+        try:
+            while True:
+                wait_s = self._choose_wait_s(node)  # it shrinks if the link loses its session meanwhile
+                left_s = began_at + wait_s + delay_s / 2 - time.monotonic()  # half of a call's round trips suffice
+                await asyncio.wait([dial], timeout=min(left_s, DIAL_REVIEW_S))
+                if dial.done() or left_s <= DIAL_REVIEW_S:
+                    break
+            if dial.done() and dial.result() is not None:
+                return True
+        finally:
+            dial.cancel()
         target = self._targets.setdefault(node, _Target())
         target.closed_until = time.monotonic() + CLOSED_S
         target.waited_s = wait_s

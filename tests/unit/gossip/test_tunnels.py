@@ -167,6 +167,26 @@ async def test_calls_wait_for_a_full_line_rather_than_take_a_reserve(
 
 
 @pytest.mark.slow
+async def test_calls_stop_waiting_for_a_line_that_loses_its_session(tmp_path, authority, monkeypatch):
+    monkeypatch.setattr(entrances, "DIRECT_S", 0)
+    monkeypatch.setattr(entrances, "FULL_LINE_S", 2 * LIMIT_S)
+    has_session = True
+
+    async def dial_cut_line(*_arguments):
+        nonlocal has_session
+        has_session = False
+        await asyncio.Event().wait()
+
+    async with open_chain(tmp_path, authority) as (first, _, last):
+        publish(first, no_direct_link=())
+        monkeypatch.setattr(Network, "has_only_reserves_beside", lambda *_arguments: has_session)
+        monkeypatch.setattr(streams.Dialler, "locate", dial_cut_line)
+        async with asyncio.timeout(LIMIT_S):
+            address = await first.service.find_address(last.identity.node_id, last.address)
+        assert address.startswith(ABSTRACT_SCHEME)
+
+
+@pytest.mark.slow
 async def test_a_memo_passes_a_reserve_only_when_that_is_needed(tmp_path, authority):
     async with open_chain(tmp_path, authority) as (first, middle, last):
         publish(first, no_direct_link=())
