@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -19,7 +20,7 @@ from smtp_edge.base.smtp.drop_folder import LocalEnvelope, open_dropped
 from smtp_edge.cli import cli
 from smtp_edge.cli.mail.local_message import Failure, UsageFault, prepare_message
 from smtp_edge.cli.mail.local_session import LocalSession
-from smtp_edge.cli.mail.sendmail import parse_arguments
+from smtp_edge.cli.mail.sendmail import parse_arguments, run
 from smtp_edge.cli.shared.common import SYSTEM_CONFIG, find_config
 from smtp_edge.sinks.message.fields import split_header
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
@@ -155,6 +156,28 @@ def test_a_bad_address_does_not_keep_mail_from_the_others(call: Call) -> None:
 )
 def test_calls_that_send_nothing(call: Call, words: list[str], code: int) -> None:
     assert call(words, b"Subject: x\n") == (code, [])
+
+
+def test_the_exit_code_holds_if_standard_error_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stderr", None)
+    assert run(["-f"]) == os.EX_USAGE
+
+
+def test_an_interrupt_while_typing_ends_without_a_traceback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keyboard = Mock()
+    keyboard.buffer.readline.side_effect = [b"Subject: x\n", KeyboardInterrupt]
+    monkeypatch.setattr(sys, "stdin", keyboard)
+    monkeypatch.setenv("SMTPMESH_DROP", str(tmp_path))
+    monkeypatch.delenv("SMTPMESH_SUBMIT", raising=False)
+    try:
+        code = run(["a"])
+    except KeyboardInterrupt:
+        pytest.fail("the interrupt was not handled")
+    assert code == 1
+    assert capsys.readouterr().err == "sendmail: interrupted\n"
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_message_that_would_show_its_blind_copies_is_not_sent(call: Call) -> None:
