@@ -240,13 +240,13 @@ def _watch(day, site) -> Iterator[None]:
             day.suspended_at.append(site.mesh.now)
         suspend(streak, *arguments)
 
-    def build(name, sender, recipients, data, user):
-        message = build_message(name, sender, recipients, data, user)
+    def build(name, sender, recipients, data, user, *, size_bytes):
+        message = build_message(name, sender, recipients, data, user, size_bytes=size_bytes)
         if len(recipients) == 1 and recipients[0].startswith("good-umlaut"):
             data = MailData(len(UMLAUT), inline=UMLAUT, header=UMLAUT)
             return replace(message, envelope=replace(message.envelope, smtputf8=True), data=data)
         if recipients[0].startswith("bad") and _is_for_attachment(day.get_words(recipients[0])):
-            return build_message(name, sender, recipients, data + ATTACHMENT, user)
+            return build_message(name, sender, recipients, data + ATTACHMENT, user, size_bytes=size_bytes)
         return message
 
     with (

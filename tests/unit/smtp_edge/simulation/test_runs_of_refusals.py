@@ -23,7 +23,11 @@ NULL = "<>"
 def null_sender(monkeypatch):
     """Let `NULL` stand for the null reverse-path, with which a client passes on a report."""
     build = running.build_message
-    monkeypatch.setattr(running, "build_message", lambda name, sender, *rest: build(name, sender.strip(NULL), *rest))
+
+    def build_without_sender(name, sender, *rest, **options):
+        return build(name, sender.strip(NULL), *rest, **options)
+
+    monkeypatch.setattr(running, "build_message", build_without_sender)
 
 
 def list_levels(site):
