@@ -38,9 +38,8 @@ class UploadWatch:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(REPORT_S, self._report)
 
-    def end(self, attempts: Sequence[Attempt]) -> None:
+    def end(self, attempts: Sequence[Attempt], now: float) -> None:
         """End the uploads of some attempts at one hop, and count the bytes of the other mail that it has accepted."""
-        now = self._now()
         unmeasured_bytes = 0
         for attempt in attempts:
             is_accepted = attempt.result.kind is ACCEPTED
