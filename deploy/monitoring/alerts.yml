@@ -199,7 +199,7 @@ groups:
     labels: {severity: info}
     annotations: *finding
   - alert: SmtpmeshConfigurationDiffers
-    expr: 'smtpmesh:trouble{cause=~"reload-refused|restart-needed|configuration-differs|drains-differ",level!="note"}'
+    expr: 'smtpmesh:trouble{cause=~"reload-refused|restart-needed|configuration-differs|link-unmatched|drains-differ",level!="note"}'
     for: 30m
     labels: *level
     annotations: *finding
@@ -248,7 +248,7 @@ groups:
       description: 'It has too little CPU time.'
   - alert: SmtpmeshFinding
     # Every other warning and critical finding.
-    expr: 'smtpmesh:trouble{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|cut-off|node-stopped|reload-refused|restart-needed|configuration-differs|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail|all-drained"} unless smtpmesh:trouble{cause=~"throttled|canary-mailbox|one-copy|copies-stay",level="warning"}'
+    expr: 'smtpmesh:trouble{level!="note",cause!~"exit-down|exit-refusing|overloaded|queue-fails|mail-waits|events-wait|node-unreachable|cut-off|node-stopped|reload-refused|restart-needed|configuration-differs|link-unmatched|drains-differ|cluster-certificate|mail-certificate|file-unusable|sender-above-limit|sender-mail-held|damaged-mail|all-drained"} unless smtpmesh:trouble{cause=~"throttled|canary-mailbox|one-copy|copies-stay",level="warning"}'
     for: 2m
     labels: *level
     annotations: *finding
