@@ -65,6 +65,11 @@ class MatchList(FileOwner):
         keys = self._list_address_keys(text) if self._kind == "addresses" else self._list_domain_keys(text)
         return bool(keys and await self._decide(text, keys))
 
+    def matches_patterns(self, text: str) -> bool:
+        """Return True if the list's own patterns include a domain or a mail address. No file or table is asked."""
+        verdicts = (wanted for wanted, part in self._parts if isinstance(part, PatternSet) and part.matches(text))
+        return next(verdicts, False)
+
     def _list_domain_keys(self, text: str) -> list[str]:
         return list_domain_keys(text, parent_matches=self._subdomains) if canonical_domain(text) else []
 

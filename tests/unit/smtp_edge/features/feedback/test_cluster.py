@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.queue.late_outcomes import Later
 from smtp_edge.features.feedback import inbox, journal, suppression
 from smtp_edge.features.feedback.report import FeedbackReport, Fit
@@ -301,6 +303,33 @@ def test_a_bounce_of_a_strangers_mail_suppresses_nobody(stranger, suppressing):
         mesh.run(8)
         assert count_reports(mesh, "matched")
         assert list_suppressing(mesh) == suppressing
+
+
+@pytest.mark.parametrize(
+    ("listener", "suppressing"),
+    [
+        ({"relay_domains": ["mail.own.test"]}, ""),
+        ({"relay_domains": ["own.test"]}, "a"),
+        ({"relay_domains": ["own.test"], "relay_domains_match_subdomains": True}, ""),
+        ({"relay_domains": ["mail.own.test"], "allow_networks": ["!127.0.0.9", "127.0.0.0/8"]}, ""),
+        ({"relay_domains": ["texthash:/etc/domains", "mail.own.test"]}, ""),
+        ({"relay_domains": ["!other.own.test", "*.own.test"]}, ""),
+        ({"relay_domains": ["!mail.own.test", "*.own.test"]}, "a"),
+    ],
+)
+def test_a_bounce_suppresses_nobody_in_a_domain_that_is_written_in_relay_domains(listener, suppressing):
+    address = "ann@mail.own.test"
+    with Mesh(seed=1, sample_s=0) as mesh:
+        build_single(mesh, "a")
+        mesh.bounce_later("only", NO_USER, recipient=address, delay_s=2)
+        mesh.run(1)
+        node = mesh.relays["a"].node
+        settings = replace(node.settings, listener=(parse_section(ListenerSettings, listener),))
+        node.feedback.running.configure(settings, ())
+        mesh.send("a", [address], sender=APP)
+        mesh.run(8)
+        assert count_reports(mesh, "matched")
+        assert list_suppressing(mesh, address) == suppressing
 
 
 def test_a_full_list_is_named_and_takes_no_further_address(monkeypatch):
