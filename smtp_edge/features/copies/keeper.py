@@ -792,6 +792,7 @@ class Keeper:
             await replica.run(db.drop_copies)
         else:
             await self._remove(replica)
+        self._problems.clear(Cause.COPIES_STAY, db.queue_uuid)
         if state.phase is KeeperState.KEEPING:  # the phase before the drop
             self.changes_count += 1
 

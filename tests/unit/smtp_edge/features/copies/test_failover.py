@@ -623,6 +623,17 @@ def test_a_relay_is_not_drained_while_its_mail_is_deferred(build) -> None:
     assert (progress.done, progress.waiting, progress.copies) == (False, 5, 0)
 
 
+def test_the_warning_of_a_drain_ends_when_the_copies_have_moved(build) -> None:
+    site = build()
+    keeper = site.keeper_of("a")
+    site.send()
+    site.mesh.drain(keeper)
+    assert site.call(keeper, read_progress).copies == 5
+    assert "a drain waits" in site.problems(keeper)
+    site.mesh.run(15)
+    assert "a drain waits" not in site.problems(keeper)
+
+
 def test_a_keeper_is_drained_when_its_copies_have_moved(build) -> None:
     site = build()
     keeper = site.keeper_of("a")
