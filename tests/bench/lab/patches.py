@@ -54,4 +54,12 @@ def apply_patches(patches: Iterable[Patch]) -> Iterator[None]:
 
 def _compile(source: str, name: str) -> CodeType:
     module = compile(source, "<patched>", "exec", __future__.annotations.compiler_flag)
-    return next(item for item in module.co_consts if getattr(item, "co_name", "") == name)
+    return next(code for code in _list_nested(module) if code.co_name == name)
+
+
+def _list_nested(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code objects within another. That of a generic function lies within that of its type parameters."""
+    for item in code.co_consts:
+        if isinstance(item, CodeType):
+            yield item
+            yield from _list_nested(item)
