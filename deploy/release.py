@@ -227,9 +227,9 @@ def stage_python(folder: Path) -> None:
         (folder / "bin" / name).symlink_to(f"{OWN_PYTHON}/bin/{name}")
 
 
-def download_packages(folder: Path, *locks: Path, python: str = sys.executable) -> None:
-    """Download the packages of lock files for a Python, and the tools that build those without wheels."""
-    run(python, "-m", "venv", folder / "venv")
+def download_packages(folder: Path, *locks: Path) -> None:
+    """Download the packages of lock files for this Python, and the tools that build those without wheels."""
+    run(sys.executable, "-m", "venv", folder / "venv")
     download = [folder / "venv/bin/pip", "download", "-qq", "--dest", folder]
     for lock in locks:
         run(*download, "--require-hashes", "--no-deps", "-r", lock)

@@ -52,7 +52,7 @@ PROGRAMS = {
     "chart": (),
 }
 SYSTEM = ("systemd", "systemd-sysv", "dbus", "python3-venv", "procps", "iproute2")
-"""The packages of the machine on which ours are installed. Debian's Python is for the last release."""
+"""The packages of the machine on which ours are installed. Debian's Python starts the installer."""
 FORMER_PYTHON = "/opt/former-python"
 """A second installation of Python, which a trial removes."""
 LAST_RELEASE = f"release-{RELEASES[-1]}"
@@ -369,13 +369,13 @@ def prepare_debian(build: Build) -> None:
 
 
 def prepare_last_release(folder: Path) -> None:
-    """Put the source of the last release, its Debian packages and its libraries for Debian's Python into a folder."""
+    """Put the source of the last release, its Debian packages and its libraries into a folder."""
     source = folder / "source"
     release.clone_commit(RELEASES[-1], source)
     (folder / "packages").mkdir()
     release.run("env", "DPKG_DEB_COMPRESSOR_LEVEL=0", source / "deploy/debian/build.sh", folder=folder / "packages")
     locks = [source / f"deploy/requirements{name}.lock" for name in ("", "-build")]
-    release.download_packages(folder / "wheels", *locks, python="/usr/bin/python3")
+    release.download_packages(folder / "wheels", *locks)
 
 
 # -- containers --------------------------------------------------------------------------------------------------------
