@@ -15,7 +15,7 @@ from email.message import EmailMessage
 import pytest
 from aiosmtpd.controller import Controller
 
-from smtp_edge.features.canary.message import build_canary
+from smtp_edge.features.canary.message import build_canary, find_sighting
 from smtp_edge.features.canary.record import Canary
 from smtp_edge.testing.ports import find_port
 from smtp_edge.tools.demo.cluster import Cluster
@@ -91,6 +91,13 @@ def list_arrivals(cluster):
     return [line["host"] for log in cluster.logs().values() for line in events(log, "canary.arrived")]
 
 
+def find_arrived(cluster, name, provider):
+    """Return a canary that has come back. The first may have been sent before its receiver was listening."""
+    lines = [line for log in cluster.logs().values() for line in events(log, "canary.arrived")]
+    numbers = {line["number"] for line in lines if line["host"] == name}
+    return next(it for it in provider.canaries if find_sighting(it).token.canary.number in numbers)
+
+
 def send(relay, recipients, content=b"Subject: hello\r\n\r\nhello\r\n", sender="ann@demo.test"):
     with smtplib.SMTP(*relay.smtp, timeout=30) as client:
         return client.sendmail(sender, recipients, content)
@@ -114,7 +121,7 @@ def test_canaries_come_back_through_a_listener_and_only_real_ones_count(folder, 
         assert providers["a"].canaries[0].startswith(b"DKIM-Signature:")
         assert providers["b"].canaries[0].startswith(b"X-B: 1\r\nDKIM-Signature:")
 
-        delivered = providers["a"].canaries[0]
+        delivered = find_arrived(cluster, "a", providers["a"])
         for each in cluster.relays.values():
             assert run_command("host", "drain", "b", "--config", each.config).returncode == 0
         providers["a"].swallows = True
