@@ -1,6 +1,7 @@
 """Installs and unpacks Debian's packages."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -30,6 +31,22 @@ def is_installed(package: str) -> bool:
     words = ["dpkg-query", "-W", "-f", "${db:Status-Abbrev}", package]
     shown = subprocess.run(words, capture_output=True, text=True, check=False)
     return shown.stdout.startswith("ii")
+
+
+def list_unmet_libraries(depends: str) -> list[str]:
+    """Return the libraries of a field `Depends` that are not installed, or not in a version that it allows."""
+    libraries = re.findall(r"(?:^|,) *(lib[a-z0-9.+-]+)(?: \(([<=>]+) ([^)]+)\))?", depends)
+    return [name for name, relation, version in libraries if not _has_version(name, relation, version)]
+
+
+def _has_version(package: str, relation: str, version: str) -> bool:
+    """Return True if a package is installed in a fitting version. Without a `relation`, any version fits."""
+    if not is_installed(package):
+        return False
+    if not relation:
+        return True
+    installed = subprocess.check_output(["dpkg-query", "-W", "-f", "${Version}\n", package], text=True).split()[0]
+    return subprocess.call(["dpkg", "--compare-versions", installed, relation, version]) == 0
 
 
 def install_packages(packages: list[str], purpose: str, optional: bool = False) -> None:

@@ -2,7 +2,6 @@
 
 import glob
 import os
-import re
 import shutil
 import subprocess
 import tempfile
@@ -131,7 +130,7 @@ def install_conda(folder: str, package: str, command: str) -> str | None:
 
 
 def unpack_peers() -> None:
-    """Download and unpack the packages in APT_UNPACKED, and install the libraries that they need."""
+    """Download and unpack the packages in APT_UNPACKED, and install or upgrade the libraries that they need."""
     missing = [name for name, found in APT_UNPACKED.items() if not os.path.exists(os.path.join(PEERS, name, found))]
     if not missing or not all(map(shutil.which, ("apt-get", "dpkg-deb", "dpkg-query"))):
         return
@@ -144,10 +143,9 @@ def unpack_peers() -> None:
             name, depends = (debian.read_field(file, field) for field in ("Package", "Depends"))
             debian.unpack(file, os.path.join(PEERS, name))
             if "bin/" in APT_UNPACKED[name]:
-                libraries.update(re.findall(r"(?:^|,) *(lib[a-z0-9.+-]+)", depends))
-    absent = sorted(name for name in libraries if not debian.is_installed(name))
-    if absent:
-        debian.install_packages(absent, "as libraries of peers for the tests", optional=True)
+                libraries.update(debian.list_unmet_libraries(depends))
+    if libraries:
+        debian.install_packages(sorted(libraries), "as libraries of peers for the tests", optional=True)
 
 
 def install_pip(package: str, requirements: list[str]) -> None:
