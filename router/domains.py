@@ -13,8 +13,8 @@ A node that seems to reach none says so once for all domains (`Domains.doubts_mx
 import math
 from collections.abc import Callable, Collection, Container
 
-from router.choice.backlog import Backlogs
-from router.choice.class_views import ClassViews
+from router.choice.load.backlog import Backlogs
+from router.choice.views.class_views import ClassViews
 from router.decision import UP, Hop, HopState
 from router.links.adjacency import DOMAINS_MAX, Adjacency
 from router.links.measured_link import MeasuredLink

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from router.binding import Binding
-from router.choice import exit_paths
-from router.choice.class_view import ClassView
-from router.choice.class_views import ClassViews
+from router.choice.views import exit_paths
+from router.choice.views.class_view import ClassView
+from router.choice.views.class_views import ClassViews
 from router.decision import MX, Hop, HopState, RouteQuery
 from router.health.evidence import Evidence
 from router.health.faults import FaultId, Scope

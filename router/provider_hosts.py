@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from router.binding import Binding, BoundExit
-from router.choice.class_views import ClassViews
+from router.choice.views.class_views import ClassViews
 from router.explain.causes import Causes
 
 

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from router.choice import exit_paths
-from router.choice.class_views import ClassViews
+from router.choice.views import exit_paths
+from router.choice.views.class_views import ClassViews
 from router.decision import NO_CHANGES, Hop, RoutingChanges
 from router.health.blocks import Block
 from router.health.evidence import CONFIRM_S

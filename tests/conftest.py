@@ -48,6 +48,10 @@ SERVER_COMMANDS = ":".join(["/usr/sbin:/sbin:/usr/lib/dovecot", *sorted(glob.glo
 """Debian keeps the commands of servers here, outside the PATH of ordinary users."""
 
 
+def is_in_slow_folder(item: pytest.Item) -> bool:
+    return any(item.path.is_relative_to(folder) for folder in SLOW_FOLDERS)
+
+
 def find_command(name: str) -> str | None:
     """Return the path of another program, or None if it is not installed."""
     unpacked = [str(folder) for folder in sorted(PEERS.glob("*/usr/*bin"))]
@@ -148,7 +152,7 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark a test as slow if it is in a slow folder, needs another program or the whole machine, or is for releases."""
     marks = {mark.name for mark in item.iter_markers()}
-    if item.path.parent in SLOW_FOLDERS or marks & {"peer", "alone", "release"}:
+    if is_in_slow_folder(item) or marks & {"peer", "alone", "release"}:
         item.add_marker("slow")
     if "alone" in marks and item.path.is_relative_to(UNIT):
         raise pytest.UsageError(f"{item.nodeid} would never run: a test marked `alone` belongs in tests/e2e")
@@ -164,7 +168,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Choose the event loop of an asynchronous test. Tests of real processes use the real clock."""
-    return {"real": steady_loop.TidyLoop} if item.path.parent in SLOW_FOLDERS else {"steady": steady_loop.SteadyLoop}
+    return {"real": steady_loop.TidyLoop} if is_in_slow_folder(item) else {"steady": steady_loop.SteadyLoop}
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

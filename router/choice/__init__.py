@@ -12,27 +12,32 @@ These words are used throughout:
     test        a real message that checks whether a hop has recovered; a *probe* is a session without mail
     sink        a routing plugin, such as a transport table, which can *name* the hops of a message
 
-What the choice is made from:
+What the choice is made from, in the package `views`:
 
     class_views, view_builder   the cached next hops (`class_view`) of each class, grouped into `tier`s
     peer_network                the links to other nodes, and the paths through them
-    backlog, traffic            how much mail of each class waits and moves, here and at the other nodes
     context                     the state of one routing decision
     exclusions, gate            the reasons for exclusions, and the check whether a message may use a hop now
-    detectors                   collects the exclusions of one message
     exit_paths                  the pairs of a first hop and an exit by which a message can leave the cluster
+
+How much mail a hop may get, in the package `load`:
+
+    backlog, traffic            how much mail of each class waits and moves, here and at the other nodes
+    inflight_limit              how much mail an exit may have in flight
+    credit                      how much mail a peer may send
+    narrow_lines                which path a large message takes, and how much of such mail a peer may get
+    overflow                    when mail stops waiting for a tier, and uses a more expensive one
+    shares                      how much mail is owed to hosts with a promised share
+    competition                 which exits a class cedes to other classes
 
 The parts of the choice:
 
-    exits                       which of this node's exits is next in turn, within its `inflight_limit`
-    peers                       which other node leads to an exit, within the `credit` that it has granted
-    narrow_lines                which path a large message takes, and how much of such mail a peer may get
-    overflow                    when mail stops waiting for a tier, and uses a more expensive one
+    detectors                   collects the exclusions of one message
+    exits                       which of this node's exits is next in turn
+    peers                       which other node leads to an exit
     standby                     which links are unused, because other members send their mail
-    shares                      how much mail is owed to hosts with a promised share
     steering                    which hosts yield to better ones, because they delay or duplicate mail
     demotion                    which hosts rank lower, because their canaries are late or they are on a blocklist
-    competition                 which exits a class cedes to other classes
     named_hops                  which hop a message takes of those that a sink or an operator has named
     direct                      what is special about MX hosts
     silence                     whether a message abandons a session in which its hop does not reply

@@ -10,9 +10,9 @@ A demoted host also takes the mail that has no better host. It gets neither its 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from router.choice import exit_paths, gate
-from router.choice.context import RoutingContext
-from router.choice.exclusions import Exclusion, ExclusionReason, RoutingMode
+from router.choice.views import exit_paths, gate
+from router.choice.views.context import RoutingContext
+from router.choice.views.exclusions import Exclusion, ExclusionReason, RoutingMode
 from router.decision import Hop
 from router.health.deliverability import Deliverability, Punctuality
 

@@ -8,12 +8,14 @@ compete as they do in a tier. `router.binding` says which nodes count, and keeps
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from router.choice import exit_paths, gate, narrow_lines, obstacles
-from router.choice.context import Choice, RoutingContext, Selected
+from router.choice import obstacles
 from router.choice.demotion import list_expired_demotions
-from router.choice.exclusions import Exclusion
+from router.choice.load import narrow_lines
 from router.choice.peers import PeerChooser
-from router.choice.tier import Tier
+from router.choice.views import exit_paths, gate
+from router.choice.views.context import Choice, RoutingContext, Selected
+from router.choice.views.exclusions import Exclusion
+from router.choice.views.tier import Tier
 from router.decision import MX, Rule
 from router.links.measured_link import MeasuredLink
 from router.settings import BACKUP_COST

@@ -6,10 +6,10 @@ cause, if they find one. A `NoHop` is built from an exact `Obstacle`, and its `r
 
 from collections.abc import Collection, Mapping
 
-from router.choice import exit_paths, gate
-from router.choice.class_view import ClassView
-from router.choice.context import RoutingContext
-from router.choice.exclusions import RoutingMode
+from router.choice.views import exit_paths, gate
+from router.choice.views.class_view import ClassView
+from router.choice.views.context import RoutingContext
+from router.choice.views.exclusions import RoutingMode
 from router.decision import MX, CandidateVerdict, Hop
 from router.health.streaks import Streak
 from router.links.measured_link import MeasuredLink

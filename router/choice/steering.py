@@ -11,11 +11,11 @@ yields to a backup, unless it is one.
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from router.choice import exit_paths, gate
-from router.choice.class_view import ClassView
-from router.choice.context import RoutingContext
-from router.choice.exclusions import Exclusion
-from router.choice.tier import Tier
+from router.choice.views import exit_paths, gate
+from router.choice.views.class_view import ClassView
+from router.choice.views.context import RoutingContext
+from router.choice.views.exclusions import Exclusion
+from router.choice.views.tier import Tier
 from router.decision import Hop
 from router.health.suspensions import Suspensions
 from router.links.measured_link import MeasuredLink

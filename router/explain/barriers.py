@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from gossip.linkstate import NodeInfo
-from router.choice.peer_network import PeerNetwork
+from router.choice.views.peer_network import PeerNetwork
 from router.planning.topology import refuses_transit
 from router.policy import ANY_WAY, RoutePolicy
 

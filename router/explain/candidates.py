@@ -5,10 +5,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from gossip.linkstate import NodeRecord
-from router.choice.backlog import Backlogs
-from router.choice.context import RoutingContext
-from router.choice.gate import DEMOTION_REASONS, HANG_REASONS
+from router.choice.load.backlog import Backlogs
 from router.choice.next_hop import NextHopChooser
+from router.choice.views.context import RoutingContext
+from router.choice.views.gate import DEMOTION_REASONS, HANG_REASONS
 from router.class_ids import name_route
 from router.decision import MX, PEER, CandidateVerdict, Hop, HopState
 from router.explain.conditions import Condition

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from gossip.linkstate import Snapshot
-from router.choice.tier import Tier
+from router.choice.views.tier import Tier
 from router.decision import Hop, HopState
 from router.explain.advertised import merge_conditions
 from router.explain.conditions import Condition

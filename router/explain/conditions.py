@@ -1,7 +1,7 @@
 """Says whether a next hop takes mail from this node, and if not, why.
 
-`router.choice.gate` answers for one message at one moment. The state here, which the routing table, the graph, the
-metrics and the findings show, is steadier: a hop keeps it while a message tests it, or takes it as the last exit.
+`router.choice.views.gate` answers for one message at one moment. The state here, which the routing table, the graph,
+the metrics and the findings show, is steadier: a hop keeps it while a message tests it, or takes it as the last exit.
 A failure is shown only while `router.health.evidence` says that it holds.
 """
 

@@ -12,17 +12,17 @@ from functools import partial
 from itertools import pairwise
 
 from gossip.linkstate import NodeId, NodeRecord
-from router.choice import gate
-from router.choice.backlog import Backlogs
-from router.choice.class_view import ClassView
-from router.choice.class_views import ClassViews
-from router.choice.context import Choice, RoutingContext, Selected
 from router.choice.demotion import Demotion
 from router.choice.direct import DirectDelivery
+from router.choice.load.backlog import Backlogs
+from router.choice.load.overflow import STALE_S, OverflowDetector
 from router.choice.next_hop import NextHopChooser
-from router.choice.overflow import STALE_S, OverflowDetector
 from router.choice.peers import PeerChooser
-from router.choice.tier import Tier
+from router.choice.views import gate
+from router.choice.views.class_view import ClassView
+from router.choice.views.class_views import ClassViews
+from router.choice.views.context import Choice, RoutingContext, Selected
+from router.choice.views.tier import Tier
 from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX
 from router.decision import PEER, Hop, HopState, Rule
 from router.explain.advertised import merge_conditions, read_condition

@@ -5,8 +5,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from gossip.linkstate import HOST_PREFIX
-from router.choice.class_views import ClassViews
-from router.choice.peer_network import PeerNetwork
+from router.choice.views.class_views import ClassViews
+from router.choice.views.peer_network import PeerNetwork
 from router.explain.barriers import Barrier, find_barriers
 
 USED_S = 30.0

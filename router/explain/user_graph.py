@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from gossip.linkstate import LinkState, NodeInfo
-from router.choice.class_view import ClassView
-from router.choice.class_views import ClassViews
+from router.choice.views.class_view import ClassView
+from router.choice.views.class_views import ClassViews
 from router.decision import Hop, HopKind, HopState
 from router.explain.advertised import read_condition
 from router.explain.conditions import HopConditions

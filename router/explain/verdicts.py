@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from router.choice import exit_paths, gate
-from router.choice.context import RoutingContext
-from router.choice.tier import Tier
+from router.choice.views import exit_paths, gate
+from router.choice.views.context import RoutingContext
+from router.choice.views.tier import Tier
 from router.decision import CandidateVerdict, Hop, Pin, Rule
 from router.links.measured_link import MeasuredLink
 from router.links.scores import POOR_TRUST

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from router.choice.exclusions import Exclusion
+from router.choice.views.exclusions import Exclusion
 from router.decision import PEER, Hop
 from router.planning.flow import PeerPaths, compute_joint_bound, without_idle_reserves
 from router.planning.topology import Arc

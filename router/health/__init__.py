@@ -28,5 +28,5 @@ reports. No detector knows a link: `router.links` passes the results of attempts
 
 A detector has two readers. `router.choice.detectors` turns its state into an `Exclusion`, which keeps one message from
 the hop. `router.links.fault_list` turns it into a `Fault` for operators, whose status `evidence` tracks. So a new
-detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.gate`, and a `FaultKind`.
+detector needs its module here, a call from `MeasuredLink`, a reason in `router.choice.views.gate`, and a `FaultKind`.
 """

@@ -15,8 +15,8 @@ UNRESPONSIVE and SLOW are the ejected states. Whenever the pause is over, one of
 An unanswered message is *overtaken* if the hop has answered a later one in time, which points to the message as the
 cause.
 
-`router.choice.gate` keeps mail from an ejected hop only while the mail has another one. A smart host that hangs between
-MAIL and the final dot still gets each new message at once, because the unanswered mail may be the cause.
+`router.choice.views.gate` keeps mail from an ejected hop only while the mail has another one. A smart host that hangs
+between MAIL and the final dot still gets each new message at once, because the unanswered mail may be the cause.
 """
 
 import enum

@@ -15,7 +15,7 @@ from smtp_edge.auth.users import load_auth_table
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.tables.shared import share_table
 from smtp_edge.base.tables.watched_list import WatchedList
-from smtp_edge.config.tables import split_fields, split_lines
+from smtp_edge.config.files.tables import split_fields, split_lines
 
 
 class SenderMap:

@@ -28,7 +28,7 @@ from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.restriction import UNRESTRICTED, Restriction
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
 from smtp_edge.envelope import Recipient
 

@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from smtp_edge.base.runtime.watched_files import read_file_version
-from smtp_edge.config.shared_file import Sources, read_sources
+from smtp_edge.config.files.shared_file import Sources, read_sources
+from smtp_edge.config.files.toml_file import ConfigurationError
 from smtp_edge.config.text_files import REPLACING_FILE
-from smtp_edge.config.toml_file import ConfigurationError
 from smtp_edge.setup.file_watcher import CHECK_S
 
 RETRY_CHECKS = 15

@@ -21,7 +21,7 @@ from msgspec.structs import asdict
 from router.decision import HopKind
 from router.limits.limit import parse_limit
 from smtp_edge.base.monitoring.amounts import count_of
-from smtp_edge.config.toml_text import format_value
+from smtp_edge.config.files.toml_text import format_value
 from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.simulation.scenario import (
     EventSection,

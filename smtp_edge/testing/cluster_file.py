@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import Any, get_args
 
 from router.class_ids import MX_VIA
-from smtp_edge.config.code_files import shorten_use
-from smtp_edge.config.environment import escape_values, expand_environment
+from smtp_edge.config.files.code_files import shorten_use
+from smtp_edge.config.files.environment import escape_values, expand_environment
+from smtp_edge.config.files.reach import leaves_out
+from smtp_edge.config.files.repository_files import resolve_in_repository
+from smtp_edge.config.files.shared_file import Sources, read_sources
+from smtp_edge.config.files.toml_file import parse_toml
 from smtp_edge.config.load import ConfigurationError, Problem, load_sources
 from smtp_edge.config.presets import apply_preset
-from smtp_edge.config.reach import leaves_out
-from smtp_edge.config.repository_files import resolve_in_repository
 from smtp_edge.config.routes import has_credentials
 from smtp_edge.config.sections.links import LinkSettings, list_unmatched
 from smtp_edge.config.settings import Settings, SinkSettings, SmartHostSettings, sink_names
-from smtp_edge.config.shared_file import Sources, read_sources
-from smtp_edge.config.toml_file import parse_toml
 from smtp_edge.config.values.section import SectionError, list_keys, parse_section
 from smtp_edge.testing.allowed import KEPT, REPLACED, SINK_FILES, SINKS
 from smtp_edge.testing.local_tables import find_obstacle

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.base.tables.match_list import COMMENT
-from smtp_edge.config.named_files import list_named_files
+from smtp_edge.config.files.named_files import list_named_files
 from smtp_edge.config.text_files import COMMENT_LINE, TextFileError, drop_invisible, read_text
 from smtp_edge.config.values.table_names import TYPES
 from smtp_edge.testing.allowed import TABLE_TYPES

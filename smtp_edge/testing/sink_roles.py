@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from smtp_edge.config.code_files import find_code_file
+from smtp_edge.config.files.code_files import find_code_file
 from smtp_edge.config.settings import Settings
 from smtp_edge.sinks.engine.bindings import BUILT_IN
 

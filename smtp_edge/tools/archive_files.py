@@ -14,8 +14,8 @@ from functools import cache, lru_cache
 from itertools import takewhile
 from pathlib import Path
 
-from smtp_edge.base.smtp.message_id import find_message_id
-from smtp_edge.base.smtp.origin_field import split_origin
+from smtp_edge.base.smtp.headers.message_id import find_message_id
+from smtp_edge.base.smtp.headers.origin_field import split_origin
 from smtp_edge.envelope import Origin
 
 WRITTEN_BEFORE_MAX = timedelta(minutes=10)

@@ -38,7 +38,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Put the longest tests first, and mark those that need the machine for themselves."""
     items.sort(key=lambda item: item.path.stem.removeprefix("test_") not in LONGEST)
     for item in items:
-        if item.path.parent == HERE and item.path.stem.removeprefix("test_") in ALONE:
+        if item.path.is_relative_to(HERE) and item.path.stem.removeprefix("test_") in ALONE:
             item.add_marker("alone")
 
 

@@ -5,7 +5,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.toml_text import format_value
+from smtp_edge.config.files.toml_text import format_value
 from tests.models import node_model
 from tests.models.histories import Dice
 from tests.models.node_model import Configuration

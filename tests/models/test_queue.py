@@ -20,7 +20,7 @@ from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, Sma
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, NewEntry, Reclassification, Settlement
-from smtp_edge.core.queue.selection import PlannedMessage, Selection, digest_address
+from smtp_edge.core.queue.search.selection import PlannedMessage, Selection, digest_address
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import MailData, Recipient

@@ -13,7 +13,7 @@ PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *DOCS]
 GROUPS = tomllib.loads((ROOT / "docs" / "contents.toml").read_text("utf-8"))
 FENCE = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 CLAMD_CONF = "AlertExceedsMax"
-"""The first word of the block for clamd.conf, with which tests/e2e/test_clamav.py starts a real clamd."""
+"""The first word of the block for clamd.conf, with which tests/e2e/sinks/test_clamav.py starts a real clamd."""
 
 
 @dataclass(frozen=True, slots=True)

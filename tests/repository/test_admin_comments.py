@@ -11,8 +11,8 @@ from router.decision import CandidateVerdict, HopState, OutcomeKind
 from router.explain.reports import TierState
 from smtp_edge.base.monitoring.copies_status import CopiesState
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.outage_terms import Kind
-from smtp_edge.core.queue.query import Status
+from smtp_edge.core.queue.search.query import Status
+from smtp_edge.core.queue.statistics.outage_terms import Kind
 
 PROTO = Path(__file__).resolve().parents[2] / "proto/smtpmesh/admin/v1/admin.proto"
 FIELD = re.compile(r"((?:^  //.*\n)*)^  (?:repeated )?string (\w+) = \d+;(.*(?:\n {3,}//.*)*)", re.MULTILINE)

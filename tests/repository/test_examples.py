@@ -1,7 +1,7 @@
 """Every block of code in the manual is parsed, as far as possible by the program that a reader would give it to.
 
 A block with the language `text` shows output or a picture. Tests near the code also run many of the examples,
-and tests/e2e/test_company.py gives Dovecot its block.
+and tests/e2e/manual/test_company.py gives Dovecot its block.
 """
 
 import ast
@@ -21,7 +21,7 @@ import click
 import pytest
 
 from smtp_edge.cli import cli
-from smtp_edge.config.environment import expand_environment
+from smtp_edge.config.files.environment import expand_environment
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import SectionError, parse_section
@@ -141,7 +141,7 @@ def check_yaml(text: str, folder: Path) -> None:
 
 
 def check_javascript(text: str, _: Path) -> None:
-    """Check only the names of the sandbox's calls. tests/e2e/test_sandbox_http.py runs the example."""
+    """Check only the names of the sandbox's calls. tests/e2e/tools/test_sandbox_http.py runs the example."""
     assert set(re.findall(r'\bsandbox\("(.*?)"', text)) <= METHODS.keys()
 
 

@@ -22,7 +22,7 @@ from tests.support.processes.scene import wait_until
 README = (ROOT / "README.md").read_text("utf-8")
 BLOCKS = [block.text for block in list_blocks(ROOT / "README.md")]
 FIRST, INIT, RUN, DIAGRAM, CLUSTER, ROUTES, TABLE, CLIENT, CALL, FAILOVER_TEST, PYTEST, SINK, BINDING = BLOCKS
-"""The blocks of the README. A further one needs a name here, and a test. tests/e2e/test_two_providers.py runs two."""
+"""The blocks of the README. A further one needs a name here, and a test. `test_two_providers.py` runs two."""
 PORTS = ("2525", "8025", "8026", "8027")
 """The README's ports. The test puts ports of its own in their place."""
 HEALTH = "smtpmesh health --everywhere --config mx1"

@@ -172,7 +172,7 @@ LAWS = "tests/laws/test_laws.py"
         (["tests/unit/router/removed/test_removed.py"], ["tests/unit/router"]),
         (["tests/conftest.py"], ["tests/dialogs", "tests/repository", "tests/smoke", "tests/unit"]),
         (["README.md", "docs/routing.md", "tests/manual/keys.py"], ["tests/repository"]),
-        (["tests/e2e/test_one_cluster.py"], []),
+        (["tests/e2e/cluster/test_one_cluster.py"], []),
     ],
 )
 def test_changed_files_select_the_tests_of_their_folders(files: list[str], tests: list[str]) -> None:

@@ -6,10 +6,10 @@ from smtp_edge.admin.calls.handler import DATA_LOSS, NOT_FOUND, shows_mail
 from smtp_edge.admin.client.answers import CallError
 from smtp_edge.base.runtime.content_threads import run_in_disk_thread
 from smtp_edge.base.smtp.dot_stuffing import unstuff_piece
-from smtp_edge.base.smtp.origin_field import record_origin
-from smtp_edge.base.smtp.stranger_mark import MARK
+from smtp_edge.base.smtp.headers.origin_field import record_origin
+from smtp_edge.base.smtp.headers.stranger_mark import MARK
 from smtp_edge.base.storage.spool import MailDataLost, open_view
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.envelope import MailData
 from smtp_edge.node.node import Node
 from smtp_edge.sinks.message.message import Content

@@ -18,7 +18,14 @@ from smtp_edge.admin.client.connection import READER_HEADER
 from smtp_edge.admin.client.outages import DAY_S, OUTAGES_MAX, add_counts, merge_sightings, plan_counts, plan_sightings
 from smtp_edge.base.monitoring.histogram import BUCKETS
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.outage_log import Page, Summary, count_mail, find_quarter, join_spells, list_estimated
+from smtp_edge.core.queue.statistics.outage_log import (
+    Page,
+    Summary,
+    count_mail,
+    find_quarter,
+    join_spells,
+    list_estimated,
+)
 from smtp_edge.node.events import NamedEvent
 from smtp_edge.node.node import Node
 from smtpmesh.admin.v1 import admin_pb2 as pb

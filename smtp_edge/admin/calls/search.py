@@ -15,8 +15,8 @@ from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
 from smtp_edge.admin.responses.records import convert_mail, convert_refusal, find_members, narrow_recipients
 from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S
-from smtp_edge.core.queue.naming import Naming
-from smtp_edge.core.queue.query import (
+from smtp_edge.core.queue.search.naming import Naming
+from smtp_edge.core.queue.search.query import (
     COPIES_MAX,
     AttemptFilter,
     Field,
@@ -28,7 +28,7 @@ from smtp_edge.core.queue.query import (
 from smtp_edge.core.queue.sql.finding.finder import Found, compute_span
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
-from smtp_edge.core.queue.tally import (
+from smtp_edge.core.queue.statistics.tally import (
     BOUNCED,
     FAILED,
     FAILING,

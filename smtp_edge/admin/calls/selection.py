@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from smtp_edge.config.values.sender_names import SenderNames, parse_name, parse_stored_name, read_pasted
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.selection import NULL_SENDER, PlannedMessage, Selection
+from smtp_edge.core.queue.search.selection import NULL_SENDER, PlannedMessage, Selection
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtpmesh.admin.v1 import admin_pb2 as pb
 

@@ -14,8 +14,8 @@ from smtp_edge.core.queue.history_lines import (
     EXPANSION,
     HistoryEvent,
 )
-from smtp_edge.core.queue.naming import Naming
-from smtp_edge.core.queue.query import COPIES_MAX
+from smtp_edge.core.queue.search.naming import Naming
+from smtp_edge.core.queue.search.query import COPIES_MAX
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 BY_URGENCY = (

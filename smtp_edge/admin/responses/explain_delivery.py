@@ -29,7 +29,7 @@ from smtp_edge.core.queue.history_lines import (
     add_reading,
     split_reading,
 )
-from smtp_edge.core.queue.selection import Damaged
+from smtp_edge.core.queue.search.selection import Damaged
 from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Hold, Holder, MissedByRemoval, reword_hold
 from smtpmesh.admin.v1 import admin_pb2 as pb
 

@@ -8,13 +8,13 @@ from router.value import replace
 from router.waiting import describe_failure, names_host
 from smtp_edge.admin.wording import THEN
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
-from smtp_edge.core.queue.fates import list_divided_attempts
 from smtp_edge.core.queue.history_lines import (
     AttemptLine,
     HistoryEvent,
     RecipientsLine,
 )
-from smtp_edge.core.queue.query import COPIES_MAX
+from smtp_edge.core.queue.search.fates import list_divided_attempts
+from smtp_edge.core.queue.search.query import COPIES_MAX
 
 CAUSES_MAX = 3
 """Only the last causes are named. The history has them all."""

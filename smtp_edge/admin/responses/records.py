@@ -18,7 +18,6 @@ from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue import history_lines
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
-from smtp_edge.core.queue.fates import Fate, list_divided_attempts, list_fates
 from smtp_edge.core.queue.history_lines import (
     AdoptionLine,
     HistoryEvent,
@@ -28,8 +27,9 @@ from smtp_edge.core.queue.history_lines import (
     strip_credit,
 )
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_late_outcomes
-from smtp_edge.core.queue.query import COPIES_MAX, Status
 from smtp_edge.core.queue.queue_ids import read_time
+from smtp_edge.core.queue.search.fates import Fate, list_divided_attempts, list_fates
+from smtp_edge.core.queue.search.query import COPIES_MAX, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
 from smtp_edge.core.queue.wait import reword_hold

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 
-from smtp_edge.base.smtp.bounded_parser import parse_message
-from smtp_edge.base.smtp.message_id import find_message_id
-from smtp_edge.base.smtp.transfer_encoding import decode_part
+from smtp_edge.base.smtp.headers.message_id import find_message_id
+from smtp_edge.base.smtp.mime.bounded_parser import parse_message
+from smtp_edge.base.smtp.mime.transfer_encoding import decode_part
 
 READ_BYTES_MAX = 64 * 1024
 """Only this much of a report is parsed. The returned message comes last, and only its header is needed."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from smtp_edge.config.tables import Line, TableError, split_postfix_lines
+from smtp_edge.config.files.tables import Line, TableError, split_postfix_lines
 from smtp_edge.config.values.table_names import split_names
 
 PLACEHOLDER = re.compile(r"%(.?)")

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_add
 from smtp_edge.base.tables.rules import Rule, apply_rules, parse_rules, split_negation
 from smtp_edge.base.tables.table import LookupTable
 from smtp_edge.base.tables.text import TextTable
-from smtp_edge.config.tables import Skip, skip_nothing
+from smtp_edge.config.files.tables import Skip, skip_nothing
 from smtp_edge.config.values.networks import Networks
 from smtp_edge.config.values.table_names import TableName
 from smtp_edge.config.values.types import parse_network

@@ -18,7 +18,7 @@ from smtp_edge.base.tables.file import watch_table
 from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.base.tables.servers import SERVER_TIMEOUT_S, Servers
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
-from smtp_edge.config.tables import TableError
+from smtp_edge.config.files.tables import TableError
 from smtp_edge.config.values.extras import advise_extra
 from smtp_edge.config.values.table_names import TableName
 

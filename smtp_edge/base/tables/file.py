@@ -13,7 +13,7 @@ from typing import Any
 from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.tables.shared import SharedTable, share_table
 from smtp_edge.base.tables.watched_list import WatchedList
-from smtp_edge.config.tables import TableError
+from smtp_edge.config.files.tables import TableError
 
 LARGE_BYTES = 512 * 1024
 """The size from which a file counts as large. Such a list has some 25,000 lines, and takes 0.2 s to read."""

@@ -20,7 +20,7 @@ from smtp_edge.base.runtime.watched_files import FileOwner, Watched
 from smtp_edge.base.tables.address_keys import list_address_keys
 from smtp_edge.base.tables.file import list_watched, watch_table
 from smtp_edge.base.tables.lookup import Tables
-from smtp_edge.config.tables import Line, TableError
+from smtp_edge.config.files.tables import Line, TableError
 from smtp_edge.config.values.networks import Networks, parse_address
 from smtp_edge.config.values.table_names import ListItem, classify_item, split_names
 from smtp_edge.config.values.types import parse_domain, parse_network

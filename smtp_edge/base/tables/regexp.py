@@ -27,7 +27,7 @@ from smtp_edge.base.tables.pattern_filter import PatternFilter, widen
 from smtp_edge.base.tables.rules import InvalidPattern, find_conditions, parse_rules, split_negation
 from smtp_edge.base.tables.table import LookupFailed
 from smtp_edge.base.tables.text import TextTable
-from smtp_edge.config.tables import Skip, skip_nothing
+from smtp_edge.config.files.tables import Skip, skip_nothing
 from smtp_edge.config.values.table_names import TableName
 
 QUICK_S = 0.005

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from smtp_edge.config.tables import Skip, split_postfix_lines
+from smtp_edge.config.files.tables import Skip, split_postfix_lines
 
 NESTING_MAX = 1000
 """Most `if` blocks within each other."""

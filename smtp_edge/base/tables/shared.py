@@ -14,7 +14,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from smtp_edge.base.runtime.watched_files import FileVersion, read_file_version
-from smtp_edge.config.tables import TableError, parse_table, read_table, skip_nothing
+from smtp_edge.config.files.tables import TableError, parse_table, read_table, skip_nothing
 
 LINES_NAMED_MAX = 10
 """Most lines of one file that a warning names."""

@@ -17,7 +17,7 @@ from smtp_edge.base.tables.file import watch_table
 from smtp_edge.base.tables.servers import Servers
 from smtp_edge.base.tables.shared import LINES_NAMED_MAX
 from smtp_edge.base.tables.table import LookupFailed, LookupTable
-from smtp_edge.config.tables import Skip, TableError, skip_nothing, split_postfix_lines
+from smtp_edge.config.files.tables import Skip, TableError, skip_nothing, split_postfix_lines
 from smtp_edge.config.values.table_names import TEXT_TYPES, TableName, split_names, strip_braces
 
 SKIPPED_MAX = 100_000

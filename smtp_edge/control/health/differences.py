@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.base.monitoring.causes import NOTE, WARNING, Level
-from smtp_edge.config.shared_file import ALONE, FILE, KEY_FILE, SECTION, SHARED_FILE, VERSION_FILE
+from smtp_edge.config.files.shared_file import ALONE, FILE, KEY_FILE, SECTION, SHARED_FILE, VERSION_FILE
 from smtp_edge.control.health.facts import Member
 
 SINKS = "sink"

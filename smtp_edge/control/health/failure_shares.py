@@ -28,7 +28,7 @@ from smtp_edge.base.replies.parsing import parse_refusal
 from smtp_edge.base.replies.reader import SHIPPED_READER, ReplyContext, ReplyReader
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
-from smtp_edge.core.queue.tally import BOUNCES_KEPT, NAMES_STORED, Bounce, Counts, Share, Whose, name_share
+from smtp_edge.core.queue.statistics.tally import BOUNCES_KEPT, NAMES_STORED, Bounce, Counts, Share, Whose, name_share
 
 PERIOD_S = 86400
 """The shares are those of this time before now."""

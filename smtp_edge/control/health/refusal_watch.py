@@ -26,7 +26,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.refusals import build_refusal
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 
 log = structlog.get_logger()
 

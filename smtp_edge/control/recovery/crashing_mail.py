@@ -19,7 +19,7 @@ from smtp_edge.base.runtime.breadcrumbs import Breadcrumbs, find_culprit
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.entry import DeliveryState, QueueEntry
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import Hold, Holder
 
 log = structlog.get_logger()

@@ -19,9 +19,9 @@ from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.ownership import FindReceived
-from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
-from smtp_edge.core.queue.sql.insert import accept_key
+from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sql.writing.insert import accept_key
 
 log = structlog.get_logger()
 

@@ -44,7 +44,7 @@ from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.queue_ids import run_digits
-from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.queue_memo import MemoError, QueueMemo, Run, decode_memo
 from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sql.store import DatabaseStore

@@ -6,7 +6,7 @@ is, because its other recipients may be at a mail store, where its signatures ha
 
 import weakref
 
-from smtp_edge.base.smtp.stranger_mark import is_marked
+from smtp_edge.base.smtp.headers.stranger_mark import is_marked
 from smtp_edge.base.storage.spool import Spool, remove_file
 from smtp_edge.config.provider_fields import PATTERNS, name_provider
 from smtp_edge.core.send.attempt import DeliveryTarget

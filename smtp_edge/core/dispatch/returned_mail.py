@@ -28,8 +28,8 @@ import structlog
 
 from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.smtp.message_id import find_message_id
-from smtp_edge.base.smtp.received import FROM_PEER
+from smtp_edge.base.smtp.headers.message_id import find_message_id
+from smtp_edge.base.smtp.headers.received import FROM_PEER
 from smtp_edge.envelope import ReceivedMessage
 from smtp_edge.reply import Reply
 

@@ -16,7 +16,7 @@ from smtp_edge.core.queue.entry import HistoryNote
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
-from smtp_edge.core.queue.tally import Tally
+from smtp_edge.core.queue.statistics.tally import Tally
 
 log = structlog.get_logger()
 

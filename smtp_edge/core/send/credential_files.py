@@ -16,7 +16,7 @@ from gossip.pki.expiry import CertificateEnd, CertificateKind, read_end
 from gossip.pki.identity import as_file
 from smtp_edge.base.runtime.tls_context import ClientContext, add_certificate, create_client_context
 from smtp_edge.base.runtime.watched_files import Watched
-from smtp_edge.config.logins import Account
+from smtp_edge.config.files.logins import Account
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import TextFileError, read_password
 

@@ -15,9 +15,9 @@ from contextlib import aclosing
 import structlog
 
 from smtp_edge.base.runtime.outside_server import blame_refusal
-from smtp_edge.base.smtp.mailboxes import find_mailboxes
-from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type, split_sections
-from smtp_edge.base.smtp.stranger_mark import mark_authors
+from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
+from smtp_edge.base.smtp.headers.stranger_mark import mark_authors
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType, parse_media_type, split_sections
 from smtp_edge.features.builtin_sinks.actions import (
     LOOKUP_FAILED,
     MISCONFIGURED,

@@ -21,8 +21,8 @@ from email.message import Message
 from typing import NamedTuple
 
 from smtp_edge.base.smtp.address_list import find_addresses
-from smtp_edge.base.smtp.bounded_parser import parse_message
-from smtp_edge.base.smtp.transfer_encoding import decode_part
+from smtp_edge.base.smtp.mime.bounded_parser import parse_message
+from smtp_edge.base.smtp.mime.transfer_encoding import decode_part
 from smtp_edge.features.canary.record import Canary
 
 SUBJECT = "smtpmesh canary"

@@ -10,10 +10,10 @@ from datetime import datetime
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.fair_share import FairShare
 from smtp_edge.core.queue.sql.claim import Claimant, claim
-from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.pick import SearchMarks, pick
-from smtp_edge.core.queue.sql.rows import DEFERRED, QUEUED
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import DEFERRED, QUEUED
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 
 AFTER_ALL_IDS = "~"
 _COLUMNS = "queue_id, copy, state, priority, class_id, lane, received_at, due_at, attempts, reason"

@@ -16,7 +16,7 @@ from router.decision import PEER
 from router.value import value
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.smtp.message_id import find_message_id
+from smtp_edge.base.smtp.headers.message_id import find_message_id
 from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter
 from smtp_edge.core.dispatch.dsn.obstacles import reword_for_sender

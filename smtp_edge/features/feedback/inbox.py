@@ -32,7 +32,7 @@ from smtp_edge.control.shared_facts.journal import Fact, Journal, JournalError, 
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.queue.entry import HistoryNote
 from smtp_edge.core.queue.late_outcomes import LateOutcome, list_handovers, list_late_outcomes
-from smtp_edge.core.queue.query import Query, Status
+from smtp_edge.core.queue.search.query import Query, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.features.feedback.report import FeedbackReport, Fit
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from email.utils import format_datetime
 
-from smtp_edge.base.smtp.subject import find_subject
-from smtp_edge.base.smtp.transfer_encoding import encode_quoted_printable
+from smtp_edge.base.smtp.headers.subject import find_subject
+from smtp_edge.base.smtp.mime.transfer_encoding import encode_quoted_printable
 from smtp_edge.core.dispatch.dsn import Reporter
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.envelope import Recipient

@@ -19,7 +19,7 @@ from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import is_hold_notice
 from smtp_edge.core.queue.derive import HOLD_NOTICE
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key
-from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.features.hold_notices.letter import build_notice
 from smtp_edge.sinks.api import Mail

@@ -24,7 +24,7 @@ from smtp_edge.config.worker_files import find_folders, worker_folder
 from smtp_edge.config.workers import Worker
 from smtp_edge.core.queue.entry import KnownRequest
 from smtp_edge.core.queue.folder.layout import DATABASE, demand_no_repair
-from smtp_edge.core.queue.sql import requests
+from smtp_edge.core.queue.sql.writing import requests
 
 LOCKS = "requests.lock"
 """An empty file in the node's data folder. A lock on one of its bytes reserves a key."""

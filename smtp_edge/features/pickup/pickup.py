@@ -23,8 +23,8 @@ from router.policy import Submission
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.smtp.address import can_exist, parse_mailbox
 from smtp_edge.base.smtp.drop_folder import Dropped, LocalEnvelope, NotMail, open_dropped, prepare_folder
+from smtp_edge.base.smtp.headers.stranger_mark import is_marked
 from smtp_edge.base.smtp.line_ends import TextChunks
-from smtp_edge.base.smtp.stranger_mark import is_marked
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import MailDataLost, sync_directory
 from smtp_edge.config.sections.listeners import SENDMAIL, ListenerSettings

@@ -19,7 +19,7 @@ from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.postgres_trust import NEEDS_MODE, find_trust, lacks_mode
 from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreFault, StoreFaultKind, StoreFull
 from smtp_edge.config.text_files import TextFileError, read_password
-from smtp_edge.core.queue.sql.connection import Result
+from smtp_edge.core.queue.sql.schema.connection import Result
 from smtp_edge.features.postgres.deadline import SILENT_S, CallDeadline, TimedConnection
 from smtp_edge.features.postgres.tables import SHARED, quote
 

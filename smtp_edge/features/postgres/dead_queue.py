@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from gossip.linkstate import WaitingMail
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.wait_rows import OPEN_STATES
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.wait_rows import OPEN_STATES
 from smtp_edge.features.postgres.tables import quote
 
 

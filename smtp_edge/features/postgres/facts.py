@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from smtp_edge.core.queue.fact_table import FactRow
-from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.features.postgres.tables import build_fact_tables
 
 PRUNED_MAX = 10_000

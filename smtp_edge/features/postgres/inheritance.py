@@ -9,14 +9,14 @@ from dataclasses import dataclass
 import psycopg
 
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.sql.changes import Change
-from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
 from smtp_edge.core.queue.sql.finding.tallies import OUTAGE_LOG
-from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS
-from smtp_edge.core.queue.sql.moved import count_moved
-from smtp_edge.core.queue.sql.rows import DELIVERY_DEFAULTS, DELIVERY_NAMES, SCHEMA_VERSION, split_rows
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import DELIVERY_DEFAULTS, DELIVERY_NAMES, SCHEMA_VERSION, split_rows
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing.changes import Change
+from smtp_edge.core.queue.sql.writing.insert import ENTRY_COLUMNS, NOTE_COLUMNS
+from smtp_edge.core.queue.sql.writing.moved import count_moved
 from smtp_edge.features.postgres.connection import PostgresConnection
 from smtp_edge.features.postgres.tables import quote
 from smtp_edge.features.postgres.takeover import Cursor, build_insert

@@ -18,7 +18,7 @@ import structlog
 
 from gossip.durable_file import replace_file
 from smtp_edge.core.queue.entry import to_us
-from smtp_edge.core.queue.sql.rows import from_us
+from smtp_edge.core.queue.sql.schema.rows import from_us
 
 log = structlog.get_logger()
 

@@ -3,7 +3,7 @@
 A node runs it on each new connection, and `smtpmesh queue schema` prints it for an administrator. Each step runs only
 if its result is missing, so the SQL needs no privilege and locks no table once the tables are complete.
 
-    NAME.entry, delivery, note    the tables of sql/rows.py, and those of sql/finding/tables.py
+    NAME.entry, delivery, note    the tables of sql/schema/rows.py, and those of sql/finding/tables.py
     NAME.writer                   one row: the process that owns the queue, and its last commit (writer.py)
     NAME.queue_version            the version of these tables
     _smtpmesh.relay               the counter of each node (heartbeats.py)
@@ -18,9 +18,16 @@ import re
 import textwrap
 from collections.abc import Sequence
 
-from smtp_edge.core.queue.query import Field
+from smtp_edge.core.queue.search.query import Field
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
-from smtp_edge.core.queue.sql.rows import ADDITIONS, AGE_INDEX, AGE_INDEX_NAME, BODY_TABLE, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.schema.rows import (
+    ADDITIONS,
+    AGE_INDEX,
+    AGE_INDEX_NAME,
+    BODY_TABLE,
+    SCHEMA,
+    SCHEMA_VERSION,
+)
 
 SHARED = "_smtpmesh"
 SHARED_TABLES = """

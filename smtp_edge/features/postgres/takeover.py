@@ -22,14 +22,9 @@ from smtp_edge.core.queue.history_lines import (
     AdoptionLine,
     HistoryEvent,
 )
-from smtp_edge.core.queue.sql import requests
-from smtp_edge.core.queue.sql.changes import Change
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.custody import read_custody
-from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, NOTE_COLUMNS, accept_key, add_note, release_older_keys
-from smtp_edge.core.queue.sql.large_rows import IS_LARGE_ROW
-from smtp_edge.core.queue.sql.maintain import forget
-from smtp_edge.core.queue.sql.rows import (
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.large_rows import IS_LARGE_ROW
+from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
     DEFERRED,
     DELIVERY_DEFAULTS,
@@ -42,9 +37,20 @@ from smtp_edge.core.queue.sql.rows import (
     decode_recipients,
     split_rows,
 )
-from smtp_edge.core.queue.sql.settle import finish_if_done
-from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.sql.wait_rows import upgrade_messages
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.wait_rows import upgrade_messages
+from smtp_edge.core.queue.sql.writing import requests
+from smtp_edge.core.queue.sql.writing.changes import Change
+from smtp_edge.core.queue.sql.writing.custody import read_custody
+from smtp_edge.core.queue.sql.writing.insert import (
+    ENTRY_COLUMNS,
+    NOTE_COLUMNS,
+    accept_key,
+    add_note,
+    release_older_keys,
+)
+from smtp_edge.core.queue.sql.writing.maintain import forget
+from smtp_edge.core.queue.sql.writing.settle import finish_if_done
 from smtp_edge.core.queue.wait_text import ADD_RESTORE_HOLD
 from smtp_edge.features.postgres.connection import PostgresConnection, compute_lock_key
 from smtp_edge.features.postgres.tables import quote

@@ -14,8 +14,8 @@ from gossip.durable_file import replace_file
 from smtp_edge.base.monitoring.causes import NOTE, WARNING, Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.ownership import OwnershipObserver
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.rows import from_us
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import from_us
 from smtp_edge.features.postgres.heartbeats import BEAT_S
 from smtp_edge.features.postgres.servers import Servers
 from smtp_edge.features.postgres.stamps import Stamps

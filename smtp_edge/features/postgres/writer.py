@@ -30,9 +30,9 @@ import structlog
 from smtp_edge.base.runtime.timeouts import within
 from smtp_edge.base.storage.errors import StoreAway, StoreDoubt, StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
-from smtp_edge.core.queue.sql.changes import Change
-from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing.changes import Change
+from smtp_edge.core.queue.sql.writing.group_commit import GroupCommitWriter, Job, JobResult
 from smtp_edge.features.postgres.connection import AWAY, PostgresConnection, is_away, translate
 from smtp_edge.features.postgres.files import store_files
 from smtp_edge.features.postgres.servers import IS_SAFE, GivenUp

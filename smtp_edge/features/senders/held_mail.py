@@ -14,7 +14,7 @@ from smtp_edge.config.values.sender_names import SenderNames
 from smtp_edge.control.queue_commands import PAGE, QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, QueuedDelivery, QueueEntry
-from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import Hold, Holder, MissedByRemoval
 from smtp_edge.features.senders.removals import Removals, find_name

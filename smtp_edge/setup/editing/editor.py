@@ -23,8 +23,15 @@ import tomlkit
 from tomlkit.items import Array
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
-from smtp_edge.config.toml_statements import Place, is_heading, is_toml, locate_heading, read_keys, split_statements
-from smtp_edge.config.toml_text import format_key, format_value
+from smtp_edge.config.files.toml_statements import (
+    Place,
+    is_heading,
+    is_toml,
+    locate_heading,
+    read_keys,
+    split_statements,
+)
+from smtp_edge.config.files.toml_text import format_key, format_value
 
 
 class EditError(ExplainedError):

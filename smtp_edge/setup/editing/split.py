@@ -11,11 +11,11 @@ from typing import Any
 
 from smtp_edge.config.diff import compare
 from smtp_edge.config.file_lookup import exists
+from smtp_edge.config.files.shared_file import KEY_FILE, OWN_KEYS, OWN_SECTIONS, SHARED_FILE, Sources, make_key
+from smtp_edge.config.files.toml_file import read_toml_text
+from smtp_edge.config.files.toml_statements import Place
+from smtp_edge.config.files.toml_text import format_value
 from smtp_edge.config.load import load_configuration, load_sources
-from smtp_edge.config.shared_file import KEY_FILE, OWN_KEYS, OWN_SECTIONS, SHARED_FILE, Sources, make_key
-from smtp_edge.config.toml_file import read_toml_text
-from smtp_edge.config.toml_statements import Place
-from smtp_edge.config.toml_text import format_value
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.setup.editing.editor import Editor
 from smtp_edge.setup.new_node.new_configuration import HEADING, INCLUDE, MACHINE_KEYS

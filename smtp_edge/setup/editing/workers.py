@@ -4,8 +4,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.config.files.toml_file import parse_toml, read_toml_text
 from smtp_edge.config.text_files import explain_unreadable
-from smtp_edge.config.toml_file import parse_toml, read_toml_text
 from smtp_edge.setup.editing.editor import EditError, Editor
 from smtp_edge.setup.new_node.certificates import issue_for_workers
 from smtp_edge.setup.new_node.node_plan import ProvisionError

@@ -5,10 +5,10 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from smtp_edge.config.environment import expand_environment
+from smtp_edge.config.files.environment import expand_environment
+from smtp_edge.config.files.shared_file import Sources, read_sources
 from smtp_edge.config.load import STAND_INS, ConfigurationError
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.shared_file import Sources, read_sources
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.config.values.section import salvage_section
 from smtp_edge.setup.enrollment.authority_service import ClusterPart

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from smtp_edge.config.shared_file import SHARED_FILE, VERSION_FILE, Sources
-from smtp_edge.config.toml_file import decode_toml
+from smtp_edge.config.files.shared_file import SHARED_FILE, VERSION_FILE, Sources
+from smtp_edge.config.files.toml_file import decode_toml
 from smtp_edge.setup.new_node.node_plan import ProvisionError
 
 BYTES_MAX = 16 * 1024 * 1024

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from smtp_edge.config.environment import list_required_variables
+from smtp_edge.config.files.environment import list_required_variables
+from smtp_edge.config.files.toml_text import build_toml
 from smtp_edge.config.sections.listeners import ACCESS_LISTS, ListenerSettings
-from smtp_edge.config.toml_text import build_toml
 from smtp_edge.config.values.marks import Mark
 from smtp_edge.config.values.section import list_marked
 from smtp_edge.config.values.table_names import is_plain_item

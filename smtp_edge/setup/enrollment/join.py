@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from gossip.pki.identity import Identity, new_key
-from smtp_edge.config.environment import list_required_variables
 from smtp_edge.config.file_lookup import exists
-from smtp_edge.config.shared_file import SHARED_FILE, Sources, read_sources
-from smtp_edge.config.toml_file import ConfigurationError, decode_toml
+from smtp_edge.config.files.environment import list_required_variables
+from smtp_edge.config.files.shared_file import SHARED_FILE, Sources, read_sources
+from smtp_edge.config.files.toml_file import ConfigurationError, decode_toml
 from smtp_edge.config.values.endpoints import is_loopback
 from smtp_edge.setup.enrollment import client
 from smtp_edge.setup.enrollment.handover import unpack_files

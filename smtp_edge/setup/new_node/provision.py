@@ -18,9 +18,9 @@ from typing import Any
 
 from gossip.pki.identity import Authority, write_new
 from smtp_edge.config.file_lookup import exists
+from smtp_edge.config.files.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
+from smtp_edge.config.files.toml_file import ConfigurationError, decode_toml, parse_toml, read_toml_text
 from smtp_edge.config.own_address import complete_address
-from smtp_edge.config.shared_file import KEY_FILE, SHARED_FILE, VERSION_FILE, make_key, read_sources
-from smtp_edge.config.toml_file import ConfigurationError, decode_toml, parse_toml, read_toml_text
 from smtp_edge.config.values.endpoints import LOOPBACK, PORT_MAX, Endpoint, is_loopback, needs_certificates
 from smtp_edge.config.worker_files import number_file
 from smtp_edge.config.workers import list_workers

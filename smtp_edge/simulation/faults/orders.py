@@ -15,7 +15,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.selection import FIRST, SearchPosition, Selection
+from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.wait import Holder
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.faults.audit import Audit

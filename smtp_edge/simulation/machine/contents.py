@@ -17,10 +17,10 @@ from smtp_edge.base.storage.spool import SPOOL
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.folder.layout import LOCK
-from smtp_edge.core.queue.selection import FIRST, SearchPage, Selection
+from smtp_edge.core.queue.search.selection import FIRST, SearchPage, Selection
 from smtp_edge.core.queue.sql.entry_reader import Outlines
 from smtp_edge.core.queue.sql.peer_offers import FILE as OFFERS
-from smtp_edge.core.queue.sql.rows import FINAL_STATES
+from smtp_edge.core.queue.sql.schema.rows import FINAL_STATES
 from smtp_edge.core.queue.sql.search import find
 from smtp_edge.features.copies.kept_queue import FOLDER, SUFFIX
 from smtp_edge.features.senders import journal

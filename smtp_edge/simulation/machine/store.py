@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.sql.group_commit import Job, JobResult
+from smtp_edge.core.queue.sql.writing.group_commit import Job, JobResult
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.queue.sqlite.writer import DiskReserve, SQLiteWriter
 from smtp_edge.features.copies.store import CopiedStore, CopyingWriter

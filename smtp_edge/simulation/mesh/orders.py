@@ -6,7 +6,7 @@ from functools import partial
 from router.decision import Hop
 from smtp_edge.control.overrides import Overrides
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.node.node import Node
 from smtp_edge.simulation.mesh.running import RunningMesh
 from smtp_edge.simulation.relay import OPERATOR

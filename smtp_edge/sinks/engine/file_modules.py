@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.config.code_files import CodeFile, CodeFileError
+from smtp_edge.config.files.code_files import CodeFile, CodeFileError
 
 MODULE_PREFIX = "smtpmesh_sink_"
 

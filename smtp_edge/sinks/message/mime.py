@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType, parse_media_type
 from smtp_edge.sinks.message.fields import Field, split_header
 
 DEPTH_MAX = 20

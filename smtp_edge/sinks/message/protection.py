@@ -8,7 +8,7 @@ import enum
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType, parse_media_type
 from smtp_edge.sinks.message.fields import Field
 
 DKIM_FIELDS = ("dkim-signature", "domainkey-signature")

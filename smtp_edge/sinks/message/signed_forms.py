@@ -15,7 +15,7 @@ import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 
-from smtp_edge.base.smtp.mime_parameters import MediaType
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType
 from smtp_edge.sinks.message.mime import PieceKind, Walker
 from smtp_edge.sinks.message.protected_mime import Entity, first_part
 from smtp_edge.sinks.message.protection import ProtectedError

@@ -10,9 +10,9 @@ from typing import Any
 
 from router.class_ids import MX_VIA
 from smtp_edge.config.checks.configuration import RESERVED_LISTENER_NAMES
-from smtp_edge.config.environment import escape_variables
+from smtp_edge.config.files.environment import escape_variables
+from smtp_edge.config.files.toml_text import format_key, format_value
 from smtp_edge.config.sections.listeners import SENDMAIL
-from smtp_edge.config.toml_text import format_key, format_value
 from smtp_edge.config.values.types import NAME_CHARACTERS_MAX
 
 WIDTH = 120

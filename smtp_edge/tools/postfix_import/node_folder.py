@@ -8,8 +8,8 @@ from typing import Any
 
 from gossip.pki.identity import write_new
 from smtp_edge.config.file_lookup import exists
+from smtp_edge.config.files.shared_file import Sources, read_sources
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.shared_file import Sources, read_sources
 from smtp_edge.setup.new_node.file_owner import for_owner_of
 from smtp_edge.setup.new_node.node_plan import NodePlan, ProvisionError
 from smtp_edge.setup.new_node.provision import create_node

@@ -6,7 +6,7 @@ from typing import Any
 
 from aiohttp import web
 
-from smtp_edge.base.smtp.subject import find_subject
+from smtp_edge.base.smtp.headers.subject import find_subject
 from smtp_edge.envelope import HEADER_KEPT_MAX
 from smtp_edge.sinks.message.preview import build_preview
 from smtp_edge.testing import Mail, SmtpCluster

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from router.decision import HopState
 from smtp_edge.admin import outage_words
 from smtp_edge.admin.client.outages import DAY_S, HOST, LINK, OutageLogs, compute_availability, list_observed
-from smtp_edge.core.queue.outage_terms import Kind
+from smtp_edge.core.queue.statistics.outage_terms import Kind
 from smtp_edge.tools.web.nodes import Json, convert_missing
 from smtpmesh.admin.v1 import admin_pb2 as pb
 

@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+from smtp_edge.config.files.toml_text import build_toml
 from smtp_edge.config.sections.canary import CanarySettings
-from smtp_edge.config.toml_text import build_toml
 from smtp_edge.features.feedback import blocklists, feedback
 from smtp_edge.setup.new_node.canary_section import build_canary_keys
 from smtp_edge.setup.new_node.new_configuration import ChosenProvider, SmartHostLogin, build_provider_exits

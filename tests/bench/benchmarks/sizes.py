@@ -31,7 +31,7 @@ from smtp_edge.base.runtime import batched_calls, content_threads
 from smtp_edge.base.smtp import views
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue import cut_through
-from smtp_edge.core.queue.sql import sets
+from smtp_edge.core.queue.sql.writing import sets
 from smtp_edge.core.receive.data import writer
 from smtp_edge.core.receive.session import session
 from smtp_edge.core.send.transaction import mail_data

@@ -35,9 +35,9 @@ from smtp_edge.admin.client.outages import LINK
 from smtp_edge.admin.outage_words import describe_harm, sort_by_harm
 from smtp_edge.admin.wording import SAMPLES_MEASURED
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.core.queue.outage_log import OutageLog, Sight, Topic
-from smtp_edge.core.queue.outage_terms import Kind
 from smtp_edge.core.queue.sql.finding import tallies
+from smtp_edge.core.queue.statistics.outage_log import OutageLog, Sight, Topic
+from smtp_edge.core.queue.statistics.outage_terms import Kind
 from smtp_edge.testing.faults import Faults, HangRule, HostReply
 from smtp_edge.testing.fixture.configured import ConfiguredCluster
 from smtp_edge.testing.fixture.name_server import start_name_server

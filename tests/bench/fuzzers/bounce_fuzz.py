@@ -19,8 +19,8 @@ AT = datetime(2026, 3, 2, tzinfo=UTC)
 
 def one_input(data: bytes) -> None:
     """Check that the bounce is a well-formed report that every server accepts, with and without the whole message."""
-    from smtp_edge.base.smtp.conversion import Capabilities
     from smtp_edge.base.smtp.dot_stuffing import DotStuffing, is_stuffed, unstuff
+    from smtp_edge.base.smtp.mime.conversion import Capabilities
     from smtp_edge.core.dispatch.dsn import Reporter, build_dsn
     from smtp_edge.core.queue.entry import QueueEntry, RecipientAction, RecipientResult
     from smtp_edge.envelope import HEADER_KEPT_MAX, Envelope, MailData, Recipient

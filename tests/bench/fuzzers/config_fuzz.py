@@ -22,9 +22,9 @@ PRESET = '[[smart_host]]\nname = "a"\nprovider = "ses"\nlimits = ["1,000 recipie
 def one_input(data: bytes) -> None:
     """What is to hold for any bytes."""
     from smtp_edge.config.checks.configuration import find_problems
+    from smtp_edge.config.files.toml_file import parse_toml
     from smtp_edge.config.load import STAND_INS
     from smtp_edge.config.settings import Settings
-    from smtp_edge.config.toml_file import parse_toml
     from smtp_edge.config.values.section import salvage_section
     from smtp_edge.sinks.engine.bindings import BUILT_IN
     from tests.support.parts.settings_errors import check_is_explained

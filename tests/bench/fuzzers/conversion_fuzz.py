@@ -32,8 +32,8 @@ def stretch(data: bytes) -> bytes:
 
 def one_input(data: bytes) -> None:
     """Check that a message is either refused, or fits the host after one conversion."""
-    from smtp_edge.base.smtp.conversion import SEVEN_BIT, Capabilities, convert_message
-    from smtp_edge.base.smtp.header_encoding import CannotConvert
+    from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, Capabilities, convert_message
+    from smtp_edge.base.smtp.mime.header_encoding import CannotConvert
 
     content = stretch(data) + b"\r\n"
     for server in (SEVEN_BIT, Capabilities(eight_bit=True, line_bytes_max=0)):
@@ -58,7 +58,7 @@ TARGET = Target(
     one_input=one_input,
     seeds=seeds,
     instrumented=("smtp_edge.base.smtp",),
-    modules=("smtp_edge.base.smtp.conversion",),
+    modules=("smtp_edge.base.smtp.mime.conversion",),
     bytes_max=4000,
     holds="every message fits the host after conversion or is refused, without another exception and in time",
     words=WORDS,

@@ -22,8 +22,8 @@ def one_input(data: bytes) -> None:
     The first line is the pattern, and the last line is the text that it is tried on.
     """
     from smtp_edge.admin.client.times import parse_period
-    from smtp_edge.base.smtp.subject import find_subject
-    from smtp_edge.core.queue.query import Field, Query, Searchable, build_word_condition, list_values
+    from smtp_edge.base.smtp.headers.subject import find_subject
+    from smtp_edge.core.queue.search.query import Field, Query, Searchable, build_word_condition, list_values
     from smtp_edge.core.queue.sql.finding.tables import join_words
 
     lines, subject = data.decode(errors="replace").split("\n"), find_subject(b"Subject: " + data)
@@ -44,7 +44,7 @@ def seeds(folder: Path) -> int:
     return len(SEEDS)
 
 
-MODULES = ("smtp_edge.admin.client.times", "smtp_edge.core.queue.query", "smtp_edge.base.smtp.subject")
+MODULES = ("smtp_edge.admin.client.times", "smtp_edge.core.queue.search.query", "smtp_edge.base.smtp.headers.subject")
 TARGET = Target(
     name="search_fuzz",
     one_input=one_input,

@@ -32,7 +32,7 @@ def one_input(data: bytes) -> None:
     from smtp_edge.base.tables.cidr import CidrRules
     from smtp_edge.base.tables.regexp import RegexpRules
     from smtp_edge.base.tables.text import Keys
-    from smtp_edge.config.tables import TableError
+    from smtp_edge.config.files.tables import TableError
     from smtp_edge.config.text_files import TextFileError, decode_text
     from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
     from smtp_edge.features.builtin_sinks.recipients.sink import RecipientList

@@ -3,12 +3,13 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from router.choice import inflight_limit, silence
-from router.choice.competition import Competition
-from router.choice.credit import Credits
+from router.choice import silence
 from router.choice.exits import ExitChooser
+from router.choice.load import inflight_limit
+from router.choice.load.competition import Competition
+from router.choice.load.credit import Credits
+from router.choice.load.overflow import OverflowDetector, TrackedBacklog
 from router.choice.next_hop import NextHopChooser
-from router.choice.overflow import OverflowDetector, TrackedBacklog
 from router.choice.peers import PeerChooser
 from router.health.breaker import Breaker
 from router.health.hangs import HangDetector

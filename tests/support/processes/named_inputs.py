@@ -10,7 +10,7 @@ import click
 import tomlkit
 
 from smtp_edge.cli import cli
-from smtp_edge.config.named_files import FILE_KEYS, TABLE_KEYS
+from smtp_edge.config.files.named_files import FILE_KEYS, TABLE_KEYS
 from smtp_edge.config.settings import Settings
 from tests.repository.surface import list_configuration, list_plugins
 

@@ -15,7 +15,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.node.node import Node
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.machine.disk import DiskFault

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import ClassLoad, Load
-from router.choice.backlog import Backlogs
+from router.choice.load.backlog import Backlogs
 from tests.support.simulation.example_meshes import node_id, record
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from router.choice.competition import Workload, is_worth_ceding
+from router.choice.load.competition import Workload, is_worth_ceding
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import ClassLoad, Load, Snapshot
-from router.choice.traffic import Rate
+from router.choice.load.traffic import Rate
 from router.decision import AttemptOutcome, CandidateVerdict, Credit, OutcomeKind, RouteQuery, Source
 from tests.support.simulation.example_meshes import (
     CLASS,

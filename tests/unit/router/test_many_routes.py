@@ -5,7 +5,7 @@ import random
 import pytest
 
 from gossip.linkstate import Snapshot
-from router.choice.view_builder import ViewBuilder
+from router.choice.views.view_builder import ViewBuilder
 from router.decision import AttemptOutcome, CandidateVerdict, ExitHop, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.policy import RouteRule, RouteTable

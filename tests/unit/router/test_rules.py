@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.linkstate import LinkStatus, Load, NodeInfo, NodeRecord, Snapshot
-from router.choice import class_views
+from router.choice.views import class_views
 from router.decision import AttemptOutcome, CandidateVerdict, Hop, HopState, OutcomeKind, RouteQuery
 from router.engine import RoutingEngine
 from router.explain.reports import Candidate, Decision

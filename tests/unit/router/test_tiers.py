@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.linkstate import ClassLoad, Load, Snapshot
-from router.choice.overflow import TrackedBacklog
+from router.choice.load.overflow import TrackedBacklog
 from router.decision import NO_HINT, ExitHop, Pick, RouteQuery, RoutingHint, Rule, Source
 from router.engine import RoutingEngine
 from router.explain.reports import TierState

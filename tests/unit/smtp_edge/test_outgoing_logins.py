@@ -13,8 +13,8 @@ import pytest
 from msgspec import structs
 
 from smtp_edge.base.runtime.postgres_trust import lacks_mode
+from smtp_edge.config.files.named_files import DATABASE_TYPES
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.named_files import DATABASE_TYPES
 from smtp_edge.config.providers import API_PRESETS, PROVIDERS
 from smtp_edge.config.settings import Settings
 from smtp_edge.setup.preflight import find_problems

@@ -18,7 +18,7 @@ import pytest
 
 from smtp_edge.base.runtime.http_client import parse_retry_after
 from smtp_edge.base.smtp import report_mail
-from smtp_edge.base.smtp.subject import find_subject
+from smtp_edge.base.smtp.headers.subject import find_subject
 from smtp_edge.config.provider_demands import list_demanded_providers
 from smtp_edge.features.builtin_sinks.lists import held_copy, posts, requests
 from smtp_edge.features.builtin_sinks.lists.addresses import Role
@@ -85,7 +85,7 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], Iterator[bytes]]] = {
         list_values(8192),
     ),
     "base/smtp/report_mail.py": (report_mail.parse_report_mail, list_messages(report_mail.READ_BYTES_MAX)),
-    "base/smtp/subject.py": (find_subject, list_messages(2**20)),
+    "base/smtp/headers/subject.py": (find_subject, list_messages(2**20)),
     "config/provider_demands.py": (
         lambda value: list_demanded_providers(b"X-SMTPAPI: " + value),
         itertools.chain(list_values(4096), list_values(2**20)),
@@ -112,8 +112,8 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], Iterator[bytes]]] = {
 """For each module below `smtp_edge`, its parser and inputs of the largest size that it gets."""
 WITHOUT_STRANGERS = {
     "admin/client/times.py": "it parses an operator's argument",
-    "base/smtp/bounded_parser.py": "its callers are tested",
-    "base/smtp/transfer_encoding.py": "it decodes parts that its callers have parsed, which are tested",
+    "base/smtp/mime/bounded_parser.py": "its callers are tested",
+    "base/smtp/mime/transfer_encoding.py": "it decodes parts that its callers have parsed, which are tested",
     "tools/submit.py": "it builds an operator's message",
     "features/builtin_sinks/lists/notices.py": "it builds messages from checked addresses and short subjects",
     "features/notify/mailbox.py": "it builds messages from configured addresses and short titles",

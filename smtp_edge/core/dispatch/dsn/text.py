@@ -7,10 +7,10 @@ import re
 from collections.abc import Sequence
 
 from smtp_edge.base.smtp.address import encode_utf8_address
-from smtp_edge.base.smtp.conversion import ANY_TEXT, Capabilities
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing
-from smtp_edge.base.smtp.header_encoding import guess_charset
-from smtp_edge.base.smtp.transfer_encoding import encode_base64, encode_quoted_printable
+from smtp_edge.base.smtp.mime.conversion import ANY_TEXT, Capabilities
+from smtp_edge.base.smtp.mime.header_encoding import guess_charset
+from smtp_edge.base.smtp.mime.transfer_encoding import encode_base64, encode_quoted_printable
 from smtp_edge.base.smtp.views import split_pieces
 
 LINE_BYTES_MAX = 990

@@ -31,7 +31,7 @@ from smtp_edge.core.queue.entry import (
     Settlement,
 )
 from smtp_edge.core.queue.history_lines import EXPANSION
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import Wait
 
 GATHER = timedelta(minutes=3)

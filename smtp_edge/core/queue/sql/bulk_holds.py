@@ -10,13 +10,13 @@ from dataclasses import dataclass
 
 from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import HistoryNote, Key
-from smtp_edge.core.queue.selection import SearchPosition, Selection
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.insert import INSERT_NOTE, build_note_row, insert_all
-from smtp_edge.core.queue.sql.rows import CLAIMED, HELD, QUEUED, Row, match_keys, split_rows
+from smtp_edge.core.queue.search.selection import SearchPosition, Selection
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import CLAIMED, HELD, QUEUED, Row, match_keys, split_rows
+from smtp_edge.core.queue.sql.schema.totals import SECOND_US, TotalsChange, TotalsChanges
+from smtp_edge.core.queue.sql.schema.wait_rows import RECORD_NAMES, SET_WAIT, UNREADABLE, decode_record, encode_wait
 from smtp_edge.core.queue.sql.search import build_window
-from smtp_edge.core.queue.sql.totals import SECOND_US, TotalsChange, TotalsChanges
-from smtp_edge.core.queue.sql.wait_rows import RECORD_NAMES, SET_WAIT, UNREADABLE, decode_record, encode_wait
+from smtp_edge.core.queue.sql.writing.insert import INSERT_NOTE, build_note_row, insert_all
 from smtp_edge.core.queue.wait import Wait
 
 ChangeHolds = Callable[[Wait], Wait | None]

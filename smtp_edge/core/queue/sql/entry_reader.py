@@ -9,8 +9,8 @@ from collections import OrderedDict
 from collections.abc import Collection
 
 from smtp_edge.core.queue.entry import Outline, QueuedDelivery, QueueEntry
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.rows import (
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import (
     BODY_COLUMNS,
     ENTRY_COLUMNS,
     ENTRY_WIDTH,

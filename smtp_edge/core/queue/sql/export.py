@@ -23,7 +23,7 @@ from smtp_edge.core.queue.history_lines import (
 )
 from smtp_edge.core.queue.queue_ids import RUN_BITS
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
-from smtp_edge.core.queue.sql.transfer import count_adoptions, split_pages
+from smtp_edge.core.queue.sql.writing.transfer import count_adoptions, split_pages
 from smtp_edge.core.queue.wait_text import GONE
 
 HEAD_CHARACTERS_MAX = 1000

@@ -13,8 +13,6 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from smtp_edge.core.queue.entry import RestoredMail
-from smtp_edge.core.queue.sql.changes import Call, Change
-from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.queue_memo import (
     MESSAGE_BYTES,
     MESSAGES_BYTES_MAX,
@@ -25,9 +23,11 @@ from smtp_edge.core.queue.sql.queue_memo import (
     WaitingList,
     list_waiting,
 )
-from smtp_edge.core.queue.sql.rows import IS_OPEN, decode_recipients
-from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.sql.wait_rows import UNREADABLE, decode_holds
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import IS_OPEN, decode_recipients
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.wait_rows import UNREADABLE, decode_holds
+from smtp_edge.core.queue.sql.writing.changes import Call, Change
 from smtp_edge.core.queue.wait import Holder
 from smtp_edge.envelope import Recipient
 

@@ -1,4 +1,4 @@
-"""Creates the tables of sql/rows.py, or completes those of an earlier release, in one transaction.
+"""Creates the tables of sql/schema/rows.py, or completes those of an earlier release, in one transaction.
 
 A release refuses a database with a higher schema version than its own. So a change that the last release can ignore is
 made without a new version (`ADDITIONS`, `AGE_INDEX`, `FINDING_TABLES`), which keeps a rollback possible.
@@ -8,8 +8,8 @@ from sqlite3 import Connection
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
-from smtp_edge.core.queue.sql.rows import ADDITIONS, AGE_INDEX, SCHEMA, SCHEMA_VERSION
-from smtp_edge.core.queue.sql.wait_rows import upgrade_queue
+from smtp_edge.core.queue.sql.schema.rows import ADDITIONS, AGE_INDEX, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.schema.wait_rows import upgrade_queue
 
 
 def migrate(connection: Connection, place: str) -> int:

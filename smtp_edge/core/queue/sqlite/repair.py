@@ -26,7 +26,7 @@ from smtp_edge.core.queue.folder.layout import DAMAGED, DATABASE, LOCK, PARTS, R
 from smtp_edge.core.queue.folder.remote import find_remote
 from smtp_edge.core.queue.folder.wal_check import count_lost_commits
 from smtp_edge.core.queue.sql.read import find_spooled
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES, SCHEMA_VERSION
 from smtp_edge.core.queue.sqlite.salvage import Salvage, SalvageReport
 from smtp_edge.envelope import Recipient
 

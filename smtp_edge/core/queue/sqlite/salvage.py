@@ -24,8 +24,7 @@ from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
-from smtp_edge.core.queue.sql.insert import ENTRY_COLUMNS, add_note, build_delivery_row
-from smtp_edge.core.queue.sql.rows import (
+from smtp_edge.core.queue.sql.schema.rows import (
     CORRUPT,
     DELIVERY_DEFAULTS,
     DELIVERY_TYPES,
@@ -38,7 +37,8 @@ from smtp_edge.core.queue.sql.rows import (
     decode_entry,
     decode_recipients,
 )
-from smtp_edge.core.queue.sql.wait_rows import decode_delivery
+from smtp_edge.core.queue.sql.schema.wait_rows import decode_delivery
+from smtp_edge.core.queue.sql.writing.insert import ENTRY_COLUMNS, add_note, build_delivery_row
 from smtp_edge.core.queue.sqlite.damaged_read import find_gap, is_whole, read_deliveries, read_ends, read_rows
 from smtp_edge.core.queue.sqlite.migrations import migrate
 from smtp_edge.core.queue.wait import Hold, Holder, Wait

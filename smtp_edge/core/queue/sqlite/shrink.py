@@ -10,7 +10,7 @@ import shutil
 import sqlite3
 from pathlib import Path
 
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES
+from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
 
 INCREMENTAL = 2

@@ -25,11 +25,11 @@ from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.config.file_lookup import exists
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.folder.layout import DATABASE
-from smtp_edge.core.queue.sql.changes import Change
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.group_commit import GroupCommitWriter, Job, JobResult
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing.changes import Change
+from smtp_edge.core.queue.sql.writing.group_commit import GroupCommitWriter, Job, JobResult
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
 from smtp_edge.core.queue.sqlite.sets import apply_sets
 from smtp_edge.core.queue.sqlite.shrink import Shrinker

@@ -12,7 +12,7 @@ import re
 import time
 from collections.abc import Sequence
 
-from smtp_edge.base.smtp.blind_copies import BLIND, remove_bcc
+from smtp_edge.base.smtp.headers.blind_copies import BLIND, remove_bcc
 from smtp_edge.base.smtp.line_ends import LINE_END, end_lines
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, Header
 

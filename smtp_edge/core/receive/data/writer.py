@@ -16,8 +16,8 @@ from typing import Literal
 
 import structlog
 
-from smtp_edge.base.smtp.conversion import SEVEN_BIT, FormCheck
 from smtp_edge.base.smtp.line_ends import CRS_MAX, LineEnds, has_bare, skip_short_lines
+from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, FormCheck
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.config.sections.listeners import LimitsSettings, ListenerSettings

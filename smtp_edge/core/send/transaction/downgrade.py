@@ -19,8 +19,8 @@ from router.decision import HopKind, OutcomeKind
 from router.reading import Stage
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.runtime.content_threads import run_in_content_thread
-from smtp_edge.base.smtp.conversion import ANY_TEXT, CONVERTED_BYTES_MAX, SEVEN_BIT, Capabilities, convert_stuffed
-from smtp_edge.base.smtp.header_encoding import CannotConvert, convert_address
+from smtp_edge.base.smtp.mime.conversion import ANY_TEXT, CONVERTED_BYTES_MAX, SEVEN_BIT, Capabilities, convert_stuffed
+from smtp_edge.base.smtp.mime.header_encoding import CannotConvert, convert_address
 from smtp_edge.base.storage.spool import read_whole
 from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.transaction.parameters import NO_BINARY, NO_EIGHT_BIT, NO_UTF8

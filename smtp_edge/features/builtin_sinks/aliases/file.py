@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from router.addresses import canonical_address, split_address, unquote
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox, quote_local
-from smtp_edge.config.tables import TableError, split_lines
+from smtp_edge.config.files.tables import TableError, split_lines
 
 TARGETS_MAX = 10_000
 """Most addresses that one alias may expand to."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from router.addresses import canonical_domain
-from smtp_edge.base.smtp.mailboxes import strip_comments
+from smtp_edge.base.smtp.headers.mailboxes import strip_comments
 
 FIELD = "Authentication-Results"
 VALUE_MAX = 255

@@ -10,7 +10,7 @@ from publicsuffixlist import PublicSuffixList
 
 from router.addresses import canonical_domain
 from smtp_edge.base.dns.answer import LookupFailed
-from smtp_edge.base.smtp.mailboxes import find_mailboxes
+from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
 from smtp_edge.features.builtin_sinks.authres import dmarc
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyDigest, BodyHash, BodyHashParameters
 from smtp_edge.features.builtin_sinks.authres.lookups import Lookups

@@ -12,7 +12,7 @@ from typing import Literal
 
 import structlog
 
-from smtp_edge.base.smtp.mime_parameters import parse_media_type
+from smtp_edge.base.smtp.mime.mime_parameters import parse_media_type
 from smtp_edge.features.builtin_sinks.clamav.clamd import ClamdError, Scan, parse_address, reports_limits, scan
 from smtp_edge.sinks.api import Discard, Message, OutsideServer, Quarantine, Reject, Sink, TempFail, Verdict
 from smtp_edge.sinks.message.fields import make_field

@@ -14,7 +14,7 @@ from typing import Literal
 
 import structlog
 
-from smtp_edge.base.smtp.mime_parameters import MediaType
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType
 from smtp_edge.features.builtin_sinks.disclaimer.footer import (
     TEXT_BYTES_MAX,
     Footer,

@@ -11,7 +11,7 @@ The subject is not read, because it is written for people, in any language.
 
 import re
 
-from smtp_edge.base.smtp.mime_parameters import find_keyword
+from smtp_edge.base.smtp.mime.mime_parameters import find_keyword
 from smtp_edge.sinks.api import Headers
 
 _ROBOTS = re.compile(r"(?:mailer-daemon|owner-.*|.*-(?:request|bounces|owner)|no-?reply)(?:\+.*)?@.*", re.IGNORECASE)

@@ -12,9 +12,9 @@ from email.header import Header
 from functools import partial
 from pathlib import Path
 
-from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_message
-from smtp_edge.base.smtp.header_encoding import CannotConvert
-from smtp_edge.base.smtp.origin_field import split_origin
+from smtp_edge.base.smtp.headers.origin_field import split_origin
+from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, convert_message
+from smtp_edge.base.smtp.mime.header_encoding import CannotConvert
 from smtp_edge.features.builtin_sinks.lists.posts import SUBJECT_MAX, find_author
 from smtp_edge.features.builtin_sinks.lists.requests import TEXT_BYTES_MAX
 from smtp_edge.sinks.api import Headers

@@ -21,9 +21,9 @@ from urllib.parse import quote
 from router.addresses import canonical_address, canonical_domain
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.base.smtp.address_list import find_addresses
-from smtp_edge.base.smtp.bounded_parser import VALUE_CHARACTERS_MAX
-from smtp_edge.base.smtp.mailboxes import find_mailboxes
-from smtp_edge.base.smtp.subject import decode_text, find_subject
+from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
+from smtp_edge.base.smtp.headers.subject import decode_text, find_subject
+from smtp_edge.base.smtp.mime.bounded_parser import VALUE_CHARACTERS_MAX
 from smtp_edge.features.builtin_sinks.lists.addresses import MailingList, Role
 from smtp_edge.sinks.message.fields import LINE_BYTES_MAX, Field, make_field
 from smtp_edge.sinks.message.message import MODIFIED, Headers

@@ -18,9 +18,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from smtp_edge.base.smtp.address import parse_mailbox
-from smtp_edge.base.smtp.bounded_parser import parse_message
-from smtp_edge.base.smtp.charsets import decode_charset
-from smtp_edge.base.smtp.transfer_encoding import decode_part
+from smtp_edge.base.smtp.mime.bounded_parser import parse_message
+from smtp_edge.base.smtp.mime.charsets import decode_charset
+from smtp_edge.base.smtp.mime.transfer_encoding import decode_part
 from smtp_edge.features.builtin_sinks.lists.addresses import Role
 from smtp_edge.features.builtin_sinks.lists.posts import SUBJECT_MAX
 from smtp_edge.sinks.message.preview import strip_markup

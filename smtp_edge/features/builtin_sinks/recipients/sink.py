@@ -18,7 +18,7 @@ from router.addresses import canonical_address, split_address
 from router.patterns import ADDRESSES, DOMAINS, EVERYTHING, PatternMap, PatternSet
 from smtp_edge.base.runtime.watched_files import Watched
 from smtp_edge.base.tables.file import accept_early, list_watched, watch_table
-from smtp_edge.config.tables import Line, split_fields, split_lines
+from smtp_edge.config.files.tables import Line, split_fields, split_lines
 from smtp_edge.envelope import Client, Envelope, Recipient
 from smtp_edge.features.builtin_sinks.recipients.confirmed import ConfirmedAddresses
 from smtp_edge.features.builtin_sinks.recipients.store import Answer, AnswerCache, MailStore

@@ -28,8 +28,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
-from smtp_edge.base.smtp.bounded_parser import parse_message
-from smtp_edge.base.smtp.transfer_encoding import decode_part
+from smtp_edge.base.smtp.mime.bounded_parser import parse_message
+from smtp_edge.base.smtp.mime.transfer_encoding import decode_part
 
 HEADER_BYTES_MAX = 64 * 1024
 _HEADER_END = re.compile(rb"(?:^|\n)\r?\n")

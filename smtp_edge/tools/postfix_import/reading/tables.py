@@ -20,8 +20,8 @@ from smtp_edge.base.tables.regexp import RegexpRules
 from smtp_edge.base.tables.rules import split_negation
 from smtp_edge.base.tables.sql import Postgresql
 from smtp_edge.base.tables.text import Content, Keys, parse_skipping
-from smtp_edge.config.named_files import DATABASE_TYPES
-from smtp_edge.config.tables import Skip, TableError, skip_nothing
+from smtp_edge.config.files.named_files import DATABASE_TYPES
+from smtp_edge.config.files.tables import Skip, TableError, skip_nothing
 from smtp_edge.config.values.table_names import (
     NESTING_MAX,
     TEXT_TYPES,

@@ -27,7 +27,7 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEnt
 from smtp_edge.core.queue.history_lines import AdoptionLine, ExpansionLine, NoticeLine, RecipientsLine
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.sql.transfer import decode_data
+from smtp_edge.core.queue.sql.writing.transfer import decode_data
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtp_edge.core.queue.ways import Way
 from smtp_edge.core.send.attempt import AttemptResult

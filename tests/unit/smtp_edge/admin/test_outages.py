@@ -13,8 +13,8 @@ from smtp_edge.admin.calls.table import Calls
 from smtp_edge.admin.client.answers import CallError, Failure, NodeAnswer
 from smtp_edge.admin.client.outages import merge_sightings
 from smtp_edge.base.monitoring.histogram import Histogram
-from smtp_edge.core.queue.outage_log import OutageLog, Sight, Summary, Topic, count_mail
-from smtp_edge.core.queue.outage_terms import Kind
+from smtp_edge.core.queue.statistics.outage_log import OutageLog, Sight, Summary, Topic, count_mail
+from smtp_edge.core.queue.statistics.outage_terms import Kind
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import FakeView, make_identity
 

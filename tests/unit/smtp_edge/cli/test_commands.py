@@ -13,7 +13,7 @@ from smtp_edge.cli import cli
 from smtp_edge.cli.mail.queue_tables import show_message
 from smtp_edge.core.queue.entry import DeliveryState
 from smtpmesh.admin.v1 import admin_pb2 as pb
-from tests.e2e import reflection_client
+from tests.e2e.support import reflection_client
 from tests.unit.smtp_edge.admin.views import PEER, Served
 from tests.unit.smtp_edge.cli.invocations import ask, cells, show
 from tests.unit.smtp_edge.core.queue.builders import build_deferral, build_new

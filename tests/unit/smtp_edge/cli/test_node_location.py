@@ -77,6 +77,6 @@ def test_a_user_who_may_not_read_the_configuration_is_told_to_use_sudo(
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    monkeypatch.setattr("smtp_edge.config.toml_file.read_limited", refuse)
+    monkeypatch.setattr("smtp_edge.config.files.toml_file.read_limited", refuse)
     result = CliRunner().invoke(cli, [*command, "--config", str(tmp_path / "node.toml")])
     assert (result.exit_code, "Permission denied; use sudo" in result.stderr) == (78, True)

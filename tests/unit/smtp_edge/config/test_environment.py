@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from smtp_edge.config.environment import expand_environment
+from smtp_edge.config.files.environment import expand_environment
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.engine.bindings import load_bindings

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from smtp_edge.config.files.toml_statements import Lines, read_keys
+from smtp_edge.config.files.toml_text import format_key
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.toml_statements import Lines, read_keys
-from smtp_edge.config.toml_text import format_key
 
 TEXT = """# [[route]] in a comment
 queue.copies = 2

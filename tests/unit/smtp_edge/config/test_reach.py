@@ -4,8 +4,8 @@ import pytest
 
 from router.binding import LOCAL
 from smtp_edge.config.digests import digest_sections
+from smtp_edge.config.files.reach import SECTIONS
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.reach import SECTIONS
 from smtp_edge.config.routes import build_exits
 
 SHARED = """

@@ -13,11 +13,11 @@ from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import read_users
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context, create_unverified_context
 from smtp_edge.base.tables.lookup import Tables
-from smtp_edge.config.named_files import FILE_KEYS
+from smtp_edge.config.files.named_files import FILE_KEYS
+from smtp_edge.config.files.tables import load_table, split_lines
+from smtp_edge.config.files.toml_file import read_toml
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.tables import load_table, split_lines
 from smtp_edge.config.text_files import read_password
-from smtp_edge.config.toml_file import read_toml
 from smtp_edge.features.builtin_sinks import dkim, srs
 from smtp_edge.features.builtin_sinks.secret import load_webhook_secrets
 from smtp_edge.features.feedback.webhook import load_credentials

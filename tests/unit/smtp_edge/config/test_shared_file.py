@@ -7,10 +7,10 @@ from typing import Any, get_args
 
 import pytest
 
+from smtp_edge.config.files.named_files import list_named_files
+from smtp_edge.config.files.shared_file import Sources, find_shared_file, read_sources
 from smtp_edge.config.load import ConfigurationError, load_configuration, load_sources
-from smtp_edge.config.named_files import list_named_files
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.shared_file import Sources, find_shared_file, read_sources
 from smtp_edge.config.values.section import list_keys
 
 NODE = 'include = "cluster.toml"\n[node]\nname = "a"\n'

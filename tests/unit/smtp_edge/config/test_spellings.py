@@ -17,7 +17,7 @@ from smtp_edge.config.routes import build_table
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.queue.classify import Classifier
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.receive.policy.access_rules import AccessRules, AccessStage, ClientFacts
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.core.send.connection.addresses import FloorTable

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.base.runtime.watched_files import FileOwner
 from smtp_edge.base.tables.file import watch_table
-from smtp_edge.config import tables
-from smtp_edge.config.tables import TableError, load_table
+from smtp_edge.config.files import tables
+from smtp_edge.config.files.tables import TableError, load_table
 from smtp_edge.features.builtin_sinks.aliases.sink import AliasTable
 from smtp_edge.features.builtin_sinks.recipients.sink import RecipientList
 from smtp_edge.features.builtin_sinks.rewrite import RewriteTable

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from smtp_edge.auth.api import AuthError
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import Account, hash_password, read_users
+from smtp_edge.config.files.tables import TableError, load_table
+from smtp_edge.config.files.toml_file import decode_toml
 from smtp_edge.config.load import ConfigurationError, load_configuration
-from smtp_edge.config.tables import TableError, load_table
 from smtp_edge.config.text_files import (
     TextFileError,
     decode_text,
@@ -21,7 +22,6 @@ from smtp_edge.config.text_files import (
     read_password,
     read_secret,
 )
-from smtp_edge.config.toml_file import decode_toml
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from tests.support.parts.listening import write_certificate
 

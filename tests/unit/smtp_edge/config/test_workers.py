@@ -14,7 +14,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import list_keys, parse_section
 from smtp_edge.config.worker_files import find_folders, move_port
 from smtp_edge.config.workers import SHARED, Worker, list_workers, share
-from smtp_edge.core.queue.sql.rows import SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.schema.rows import SCHEMA, SCHEMA_VERSION
 from smtp_edge.features.copies.kept_queue import KeptQueue
 from smtp_edge.setup.preflight import find_problems, find_warnings
 from smtp_edge.setup.retired_workers import count_mail, find_stranded

@@ -4,7 +4,7 @@ from typing import Any
 
 from smtp_edge.control.queue_commands import QueueCommands, QueueOrderResult
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.sinks.api import Route, RouteRequest, Sink, Unreachable
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench
 

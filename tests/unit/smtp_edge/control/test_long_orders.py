@@ -9,7 +9,7 @@ from router.waiting import WaitReason
 from smtp_edge.control import queue_commands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import DeliveryState, plan_state
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import AFTER_RESTORE, BY_OPERATOR, Wait
 from smtp_edge.sinks.api import Mail, Recipient
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered

@@ -15,7 +15,7 @@ from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.control.queue_commands import QueueOrderError, QueueOrderResult
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, DeliveryState, OperatorDecision
-from smtp_edge.core.queue.selection import FIRST, Selection
+from smtp_edge.core.queue.search.selection import FIRST, Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.reply import Reply

@@ -11,7 +11,7 @@ from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Wait
 from smtp_edge.envelope import Notify
 from tests.unit.smtp_edge.core.queue.builders import AT, IDS, build_new

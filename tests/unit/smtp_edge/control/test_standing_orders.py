@@ -53,7 +53,7 @@ KINDS = {
 
 
 class Table:
-    """Keeps facts as the table in PostgreSQL does, which tests/e2e/test_orders.py uses. It records no progress."""
+    """Keeps facts as the table in PostgreSQL does, which the end-to-end tests use. It records no progress."""
 
     def __init__(self):
         self.rows = {}

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from smtp_edge.config.shared_file import read_sources
+from smtp_edge.config.files.shared_file import read_sources
 from smtp_edge.setup.next_start import RETRY_CHECKS, NextStart
 
 HOST = '[[smart_host]]\nname = "out"\npassword_file = "password"\n'

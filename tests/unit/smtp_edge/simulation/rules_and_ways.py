@@ -13,7 +13,7 @@ from smtp_edge.config.settings import RouteSettings, Settings, SinkSettings
 from smtp_edge.core.dispatch.schedule.attempts import Attempts
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.restriction import Restriction
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import Client, Envelope, MailData, Origin, ReceivedMessage, Recipient

@@ -10,7 +10,7 @@ from smtp_edge.admin.client.answers import NodeAnswer
 from smtp_edge.admin.client.connection import METHODS
 from smtp_edge.admin.client.fates import list_fates
 from smtp_edge.admin.client.search import find_mail, find_timeline
-from smtp_edge.core.queue.query import _PREFIXES, Field
+from smtp_edge.core.queue.search.query import _PREFIXES, Field
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.tools.web.queries import _convert_found
 from smtpmesh.admin.v1 import admin_pb2 as pb

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.core.queue.sql import insert
+from smtp_edge.core.queue.sql.writing import insert
 from smtp_edge.features.copies.states import TakeoverVerdict
 from smtp_edge.simulation import HostReply, InvariantError, Mesh, MeshError
 from smtp_edge.simulation.faults.excuses import Ending, Excuse

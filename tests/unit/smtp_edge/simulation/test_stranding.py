@@ -9,7 +9,7 @@ from router.choice.peers import PeerChooser
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.simulation import HostReply, InvariantError, Mesh
 from smtp_edge.simulation.settings import QUEUE

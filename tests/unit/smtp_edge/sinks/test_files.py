@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.cli import cli
-from smtp_edge.config.code_files import find_code_file
+from smtp_edge.config.files.code_files import find_code_file
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.simulation import Mesh

@@ -20,7 +20,7 @@ from smtp_edge.sinks.engine.chain import Binding, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.new_body import CHUNK_BYTES
 from smtp_edge.sinks.testing import ask
-from tests.e2e.dkim_verifiers import opendkim
+from tests.e2e.support.dkim_verifiers import opendkim
 from tests.long_form import for_release
 from tests.support.parts.dkimpy import is_signed
 from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import record_of, write

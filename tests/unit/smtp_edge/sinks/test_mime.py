@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.mime_parameters import MediaType, parse_media_type
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType, parse_media_type
 from smtp_edge.sinks.message.fields import split_header
 from smtp_edge.sinks.message.mime import MultipartPiece, PieceKind, Walker, media_type_of, with_content
 

@@ -21,7 +21,7 @@ CODE = "\n\n".join(blocks("python"))
 async def test_the_tests_on_the_page_pass(tmp_path: Path) -> None:
     module = types.ModuleType("page")
     exec(compile(CODE, "docs/sinks.md", "exec"), module.__dict__)
-    del module.test_an_alarm_survives_its_provider  # tests/e2e/test_own_routing.py runs the tutorial
+    del module.test_an_alarm_survives_its_provider  # tests/e2e/sending/test_own_routing.py runs the tutorial
     tests = [value for name, value in vars(module).items() if name.startswith("test_")]
     assert len(tests) == 4
     for test in tests:

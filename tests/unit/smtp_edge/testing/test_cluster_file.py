@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.cli import cli
+from smtp_edge.config.files.toml_text import build_toml, format_value
 from smtp_edge.config.load import ConfigurationError
 from smtp_edge.config.settings import Settings
-from smtp_edge.config.toml_text import build_toml, format_value
 from smtp_edge.config.values.section import list_keys
 from smtp_edge.config.values.table_names import TYPES
 from smtp_edge.simulation import Mesh, read_mesh

@@ -25,14 +25,14 @@ from smtp_edge.core.queue.history_lines import (
     RecipientsLine,
 )
 from smtp_edge.core.queue.late_outcomes import Later, list_events
-from smtp_edge.core.queue.query import AttemptFilter, Field, Query, Searchable, Status, list_values
-from smtp_edge.core.queue.selection import END
-from smtp_edge.core.queue.sql.changes import Change
-from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.search.query import AttemptFilter, Field, Query, Searchable, Status, list_values
+from smtp_edge.core.queue.search.selection import END
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, fetch, fetch_texts, join_words
-from smtp_edge.core.queue.sql.insert import add_note, insert_into
-from smtp_edge.core.queue.sql.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing.changes import Change
+from smtp_edge.core.queue.sql.writing.insert import add_note, insert_into
 
 BLOCK_ENTRIES = 256
 """The most entries in a block. They are read in about two milliseconds."""

@@ -14,12 +14,11 @@ from smtp_edge.core.queue.entry import (
     QueuedDelivery,
     QueueEntry,
 )
-from smtp_edge.core.queue.fates import list_fates
 from smtp_edge.core.queue.history_lines import (
     HistoryEvent,
 )
-from smtp_edge.core.queue.query import Query, Searchable
-from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.search.fates import list_fates
+from smtp_edge.core.queue.search.query import Query, Searchable
 from smtp_edge.core.queue.sql.finding.index import (
     BLOCK_ENTRIES,
     Span,
@@ -29,7 +28,8 @@ from smtp_edge.core.queue.sql.finding.index import (
     fetch_own_replies,
 )
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_texts
-from smtp_edge.core.queue.sql.rows import (
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import (
     CORRUPT,
     DELIVERY_COLUMNS,
     ENTRY_COLUMNS,
@@ -40,7 +40,7 @@ from smtp_edge.core.queue.sql.rows import (
     from_us,
     split_rows,
 )
-from smtp_edge.core.queue.sql.wait_rows import decode_delivery
+from smtp_edge.core.queue.sql.schema.wait_rows import decode_delivery
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,10 +6,10 @@ member, so that searches and reports can say whose history is missing (see `admi
 
 from collections.abc import Mapping
 
-from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import fetch
-from smtp_edge.core.queue.sql.rows import Row
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import Row
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 
 INHERITED = "inherited "
 """Precedes the id of a member in the periods for which this node has taken over that member's history."""

@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from smtp_edge.core.queue.query import Field, Query, Searchable, list_values
-from smtp_edge.core.queue.sql.connection import Connection
+from smtp_edge.core.queue.search.query import Field, Query, Searchable, list_values
 from smtp_edge.core.queue.sql.finding.index import BLOCK_ENTRIES, Span
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, join_words
-from smtp_edge.core.queue.sql.insert import insert_all, insert_into
-from smtp_edge.core.queue.sql.rows import Row, clean_text, to_json
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import Row, clean_text, to_json
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing.insert import insert_all, insert_into
 from smtp_edge.envelope import RefusedMail
 
 STEP_ROWS = 8000

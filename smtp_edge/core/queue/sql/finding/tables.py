@@ -14,8 +14,8 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Any
 
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.rows import Row, clean_text
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import Row, clean_text
 
 FINDING_TABLES = """
 CREATE TABLE IF NOT EXISTS search_index (

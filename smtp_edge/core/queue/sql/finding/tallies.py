@@ -9,12 +9,12 @@ from collections.abc import Mapping
 
 import msgspec
 
-from smtp_edge.core.queue.outage_log import Page, Summary
-from smtp_edge.core.queue.sql.connection import Connection
 from smtp_edge.core.queue.sql.finding.tables import fetch_columns
-from smtp_edge.core.queue.sql.rows import to_json
-from smtp_edge.core.queue.sql.totals import TotalsChanges
-from smtp_edge.core.queue.tally import Counts
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.rows import to_json
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.statistics.outage_log import Page, Summary
+from smtp_edge.core.queue.statistics.tally import Counts
 
 Part = tuple[int, str]
 """Identifies stored counts: the start of their period in seconds since 1970, and a name that the process chose."""

@@ -10,8 +10,8 @@ import webencodings
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.charsets import decode_charset, decode_strictly
-from smtp_edge.base.smtp.subject import find_subject
+from smtp_edge.base.smtp.headers.subject import find_subject
+from smtp_edge.base.smtp.mime.charsets import decode_charset, decode_strictly
 from smtp_edge.features.builtin_sinks.lists import held_copy
 from smtp_edge.features.builtin_sinks.lists.posts import decode_words
 from smtp_edge.sinks.message.preview import build_preview

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.base.smtp.conversion import SEVEN_BIT, Capabilities, convert_message
-from smtp_edge.base.smtp.header_encoding import LINE_BYTES_MAX, CannotConvert, convert_address
-from tests.e2e.corpora import FOLDERS, files_of
+from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, Capabilities, convert_message
+from smtp_edge.base.smtp.mime.header_encoding import LINE_BYTES_MAX, CannotConvert, convert_address
+from tests.e2e.support.corpora import FOLDERS, files_of
 
 
 def fits(content: bytes) -> bool:

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp import conversion, transfer_encoding
-from smtp_edge.base.smtp.conversion import SEVEN_BIT, Capabilities, convert_message, convert_stuffed
-from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field
+from smtp_edge.base.smtp.mime import conversion, transfer_encoding
+from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, Capabilities, convert_message, convert_stuffed
+from smtp_edge.base.smtp.mime.header_encoding import CannotConvert, encode_field
 from smtp_edge.base.smtp.views import FileView, split_pieces
 
 NO_UTF8 = Capabilities(eight_bit=True, line_bytes_max=0)

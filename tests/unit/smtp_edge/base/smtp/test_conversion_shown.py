@@ -12,9 +12,9 @@ from urllib.parse import quote, unquote
 
 import pytest
 
-from smtp_edge.base.smtp import content_ids
-from smtp_edge.base.smtp.conversion import ANY_TEXT, SEVEN_BIT, convert_message
-from smtp_edge.base.smtp.header_encoding import encode_field
+from smtp_edge.base.smtp.mime import content_ids
+from smtp_edge.base.smtp.mime.conversion import ANY_TEXT, SEVEN_BIT, convert_message
+from smtp_edge.base.smtp.mime.header_encoding import encode_field
 from tests.long_form import FULL
 
 WORDS = {

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from router.patterns import TEXTS, PatternSet
-from smtp_edge.base.smtp.conversion import PARTS_COUNT_MAX, SEVEN_BIT, Capabilities, convert_message
-from smtp_edge.base.smtp.header_encoding import CannotConvert, encode_field
-from smtp_edge.base.smtp.mime_parameters import parse_media_type
+from smtp_edge.base.smtp.mime.conversion import PARTS_COUNT_MAX, SEVEN_BIT, Capabilities, convert_message
+from smtp_edge.base.smtp.mime.header_encoding import CannotConvert, encode_field
+from smtp_edge.base.smtp.mime.mime_parameters import parse_media_type
 from smtp_edge.core.receive.data.repair import add_missing, read_header
 from smtp_edge.features.builtin_sinks.lists.bounces import read_bounce
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.mailboxes import find_mailboxes
+from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
 
 ANN, BOB = "ann@example.org", "bob@example.net"
 

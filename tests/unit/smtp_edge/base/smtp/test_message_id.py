@@ -1,6 +1,6 @@
 """Finding the Message-ID of a header."""
 
-from smtp_edge.base.smtp.message_id import find_message_id
+from smtp_edge.base.smtp.headers.message_id import find_message_id
 
 
 def test_the_message_id_is_found_on_the_next_line_too() -> None:

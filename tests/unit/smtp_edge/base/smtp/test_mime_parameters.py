@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.mime_parameters import parse_media_type
+from smtp_edge.base.smtp.mime.mime_parameters import parse_media_type
 
 VALUES = st.text(string.ascii_letters + " '()+_,-./:=;%*\"\\ä€", min_size=1, max_size=200).map(lambda text: f"x{text}x")
 

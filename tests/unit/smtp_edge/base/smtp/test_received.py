@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.received import build_received, protocol_word
+from smtp_edge.base.smtp.headers.received import build_received, protocol_word
 from smtp_edge.envelope import Client, Forwarded, Recipient
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)

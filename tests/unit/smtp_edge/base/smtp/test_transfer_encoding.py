@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.bounded_parser import parse_message
-from smtp_edge.base.smtp.transfer_encoding import decode_base64, decode_part
+from smtp_edge.base.smtp.mime.bounded_parser import parse_message
+from smtp_edge.base.smtp.mime.transfer_encoding import decode_base64, decode_part
 from tests.repository.monitoring_files import ROOT
 
 

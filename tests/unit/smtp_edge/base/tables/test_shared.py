@@ -11,8 +11,8 @@ import pytest
 from smtp_edge.auth.senders import SenderMap
 from smtp_edge.auth.users import UsersFile, hash_password
 from smtp_edge.base.tables import file, shared
+from smtp_edge.config.files.tables import TableError
 from smtp_edge.config.sections.listeners import AccessSettings, ListenerSettings
-from smtp_edge.config.tables import TableError
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.policy.access_rules import AccessRules, AccessStage, ClientFacts
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy

@@ -23,7 +23,7 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.setup.reload import ReloadReport
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from smtpmesh.admin.v1 import admin_pb2_grpc as pb_grpc
-from tests.e2e import reflection_client
+from tests.e2e.support import reflection_client
 from tests.support.simulation.example_meshes import refuse
 from tests.unit.smtp_edge.admin.network_calls import call_over_tls, network_address
 from tests.unit.smtp_edge.admin.views import PEER, FakeView, Served, make_identity

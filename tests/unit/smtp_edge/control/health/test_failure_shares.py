@@ -6,7 +6,7 @@ import pytest
 
 from smtp_edge.base.monitoring.causes import Variant
 from smtp_edge.control.health.failure_shares import judge_shares
-from smtp_edge.core.queue.tally import NAMES_STORED, Bounce, Counts, Quarter
+from smtp_edge.core.queue.statistics.tally import NAMES_STORED, Bounce, Counts, Quarter
 
 
 def count(delivered, provider="p", **failures):

@@ -11,7 +11,7 @@ from smtp_edge.control.recovery import crashing_mail
 from smtp_edge.control.recovery.crashing_mail import REASON, CrashingMail
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered
 from tests.unit.smtp_edge.core.queue.builders import build_new
 from tests.waiting import until

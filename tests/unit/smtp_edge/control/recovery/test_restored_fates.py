@@ -15,7 +15,7 @@ from smtp_edge.control.recovery import restored_queue
 from smtp_edge.control.recovery.restored_queue import Fate, KeptMemo, LateMemos, begin_run, decide, order_hold
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.queue_ids import RUN_DIGITS, run_digits
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.queue_memo import QueueMemo, Run, encode_memo, list_waiting
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.queue.wait import AFTER_RESTORE, BY_OPERATOR, NO_WAIT

@@ -14,7 +14,7 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.control.recovery.memo_writer import MemoWriter
 from smtp_edge.control.recovery.restored_queue import begin_run, order_hold
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, RestoredMail, plan_state
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.sql.runs import QueueRuns
 from smtp_edge.core.queue.sqlite.store import SQLiteStore

@@ -10,7 +10,7 @@ from router.policy import RouteTable
 from smtp_edge.core.dispatch.transfer import NO_RECORD, build_transfer, read_record, receive_origin
 from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.entry import Claim, QueueEntry
-from smtp_edge.core.queue.sql.rows import decode_entry, encode_entry
+from smtp_edge.core.queue.sql.schema.rows import decode_entry, encode_entry
 from smtp_edge.envelope import Client, Envelope, Origin, Recipient
 from smtp_edge.sinks import testing
 from smtp_edge.sinks.api import DeliveryOutcome, Expansion, Mail, Message, RouteRequest, Sink

@@ -8,7 +8,7 @@ import pytest
 
 from router.policy import ANY_WAY, RoutePolicy, RouteRule, RouteTable
 from smtp_edge.core.dispatch.restrict.restrictor import LATE_COUNT_MAX, PATIENCE_S
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.envelope import Recipient, Transfer
 from smtp_edge.sinks.api import Message, NextHop, Route, RouteRequest, Sink
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message

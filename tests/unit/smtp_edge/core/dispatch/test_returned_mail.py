@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.smtp.received import build_received
+from smtp_edge.base.smtp.headers.received import build_received
 from smtp_edge.core.dispatch.accept.acceptor import QueueAcceptor
 from smtp_edge.core.dispatch.returned_mail import CIRCLING, LOOPING, ReturnedMail, count_visits
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient

@@ -21,8 +21,8 @@ from smtp_edge.core.queue.entry import (
     Settlement,
 )
 from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.sql.rows import BODY_COLUMNS, decode_body
+from smtp_edge.core.queue.search.selection import Selection
+from smtp_edge.core.queue.sql.schema.rows import BODY_COLUMNS, decode_body
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.wait import BY_OPERATOR, NO_WAIT, Hold, Holder, RefusalNote, Wait
 from smtp_edge.envelope import Envelope, MailData, Origin, Original, Recipient

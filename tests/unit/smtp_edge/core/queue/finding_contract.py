@@ -11,10 +11,9 @@ from msgspec import structs
 
 from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
-from smtp_edge.core.queue.naming import Naming
-from smtp_edge.core.queue.outage_log import Sight, Summary, Topic
-from smtp_edge.core.queue.outage_terms import Kind
-from smtp_edge.core.queue.query import (
+from smtp_edge.core.queue.queue_ids import QueueIds
+from smtp_edge.core.queue.search.naming import Naming
+from smtp_edge.core.queue.search.query import (
     AttemptFilter,
     Field,
     Query,
@@ -23,11 +22,12 @@ from smtp_edge.core.queue.query import (
     build_rough_query,
     build_word_condition,
 )
-from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.core.queue.selection import Selection
-from smtp_edge.core.queue.sql.changes import Call
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.finding import finder, index, messages, refusals
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sql.writing.changes import Call
+from smtp_edge.core.queue.statistics.outage_log import Sight, Summary, Topic
+from smtp_edge.core.queue.statistics.outage_terms import Kind
 from smtp_edge.envelope import Client, Envelope, MailData, Original, Recipient, RefusedMail
 from smtp_edge.reply import Reply
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new, build_note

@@ -16,7 +16,6 @@ from router.reading import About, Reading, Stage
 from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError, StoreFull
 from smtp_edge.config.own_classes import EVENTS_CLASS
-from smtp_edge.core.queue.age_histogram import ShapeBy
 from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.queue.entry import (
     Claim,
@@ -31,10 +30,11 @@ from smtp_edge.core.queue.entry import (
     Settlement,
 )
 from smtp_edge.core.queue.event_entries import enclose_events
-from smtp_edge.core.queue.selection import FIRST, Selection
+from smtp_edge.core.queue.search.selection import FIRST, Selection
 from smtp_edge.core.queue.sql import entry_reader
-from smtp_edge.core.queue.sql.requests import build_token
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sql.writing.requests import build_token
+from smtp_edge.core.queue.statistics.age_histogram import ShapeBy
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, RefusalNote, Stuck, Wait
 from smtp_edge.core.queue.waking import Lane, LaneTurn, WakeUp
 from smtp_edge.envelope import MailData, Original, Recipient

@@ -18,9 +18,9 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue import cut_through
 from smtp_edge.core.queue.cut_through import CutThroughMessage
 from smtp_edge.core.queue.entry import ClassGroup, DeliveryState, NewEntry, RecipientOutcome, Reclassification
-from smtp_edge.core.queue.sql import history as sql_history
-from smtp_edge.core.queue.sql import insert as sql_insert
-from smtp_edge.core.queue.sql.rows import ROWS_TOGETHER
+from smtp_edge.core.queue.sql.schema.rows import ROWS_TOGETHER
+from smtp_edge.core.queue.sql.writing import history as sql_history
+from smtp_edge.core.queue.sql.writing import insert as sql_insert
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import MailData, Origin
 from tests.sqlite_files import connect_sqlite

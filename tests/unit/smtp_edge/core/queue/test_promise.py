@@ -16,9 +16,9 @@ from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, OperatorDecision, Reclassification
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.queue_memo import QueueMemo, Run, WaitingList
-from smtp_edge.core.queue.sql.rows import CORRUPT
+from smtp_edge.core.queue.sql.schema.rows import CORRUPT
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from tests.sqlite_files import connect_sqlite
 from tests.unit.smtp_edge.core.queue.builders import (

@@ -8,12 +8,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from smtp_edge.base.monitoring.histogram import DELAY_BOUNDS_S
-from smtp_edge.base.smtp.subject import find_subject
-from smtp_edge.core.queue import tally
+from smtp_edge.base.smtp.headers.subject import find_subject
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, RecipientOutcome
-from smtp_edge.core.queue.query import Field, Query, Searchable, build_condition, build_word_condition, split_words
-from smtp_edge.core.queue.tally import Counts, Tally
+from smtp_edge.core.queue.search.query import (
+    Field,
+    Query,
+    Searchable,
+    build_condition,
+    build_word_condition,
+    split_words,
+)
+from smtp_edge.core.queue.statistics import tally
+from smtp_edge.core.queue.statistics.tally import Counts, Tally
 from smtp_edge.envelope import Origin, Original, Recipient
 from tests.bench.fuzzers.search_fuzz import one_input
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new

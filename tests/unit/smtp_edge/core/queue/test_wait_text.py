@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from router.waiting import WaitReason
-from smtp_edge.core.queue.sql.rows import DeliveryRow
-from smtp_edge.core.queue.sql.wait_rows import WAIT_NAMES, decode_wait, encode_wait
+from smtp_edge.core.queue.sql.schema.rows import DeliveryRow
+from smtp_edge.core.queue.sql.schema.wait_rows import WAIT_NAMES, decode_wait, encode_wait
 from smtp_edge.core.queue.wait import AFTER_RESTORE, BY_OPERATOR, FROM_OLD_COPY, NO_WAIT, Hold, Holder, Stuck, Wait
 from smtp_edge.core.queue.wait_text import parse_text, write_text
 from tests.unit.smtp_edge.core.queue.builders import FULL_WAIT, NOTE

@@ -8,7 +8,7 @@ import pytest
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.folder.wal_check import FRAME_BYTES, HEADER, count_lost_commits
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES
+from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES
 from smtp_edge.core.queue.sqlite.repair import check, repair
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.mime_parameters import parse_media_type
+from smtp_edge.base.smtp.mime.mime_parameters import parse_media_type
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.features.builtin_sinks.disclaimer.footer import (

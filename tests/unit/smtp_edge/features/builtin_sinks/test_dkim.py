@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.conversion import SEVEN_BIT, convert_message
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, unstuff
+from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, convert_message
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Envelope, MailData, Recipient

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.mime_parameters import MediaType
+from smtp_edge.base.smtp.mime.mime_parameters import MediaType
 from smtp_edge.features.builtin_sinks.header_checks import TOO_COMPLEX, HeaderChecks, PartScanner
 from smtp_edge.sinks.testing import Outcome, ask
 

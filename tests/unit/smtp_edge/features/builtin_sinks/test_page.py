@@ -11,7 +11,7 @@ import click
 import pytest
 
 from smtp_edge.cli import cli
-from smtp_edge.config.named_files import list_named_files
+from smtp_edge.config.files.named_files import list_named_files
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.sinks.engine.bindings import BUILT_IN

@@ -1,4 +1,4 @@
-"""The `srs` sink. tests/e2e/test_checks.py compares its addresses with those of postsrsd."""
+"""The `srs` sink. tests/e2e/sinks/test_checks.py compares its addresses with those of postsrsd."""
 
 from pathlib import Path
 

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.base.smtp.stranger_mark import MARK, is_marked, mark_authors
+from smtp_edge.base.smtp.headers.stranger_mark import MARK, is_marked, mark_authors
 from smtp_edge.envelope import HEADER_KEPT_MAX
 from smtp_edge.features.builtin_sinks.authres.results import MethodResult
 from smtp_edge.features.builtin_sinks.authres.sink import AuthRes

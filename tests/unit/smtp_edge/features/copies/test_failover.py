@@ -22,7 +22,7 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.control.queue_commands import QueueOrderError
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.control.recovery.restored_queue import order_hold
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX
 from smtp_edge.features.copies import kept_queue
 from smtp_edge.features.copies.cluster import Cluster

@@ -11,9 +11,9 @@ import pytest
 
 from router.priority import Priority
 from smtp_edge.core.queue.entry import NewEntry
-from smtp_edge.core.queue.sql.changes import Call, Claiming
-from smtp_edge.core.queue.sql.connection import Connection
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing.changes import Call, Claiming
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.features.copies.id_set import IdSet
 from smtp_edge.features.copies.recent_mail import claim_recent, forget_recent

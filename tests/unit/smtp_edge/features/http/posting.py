@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from smtp_edge.core.queue.entry import KnownRequest
-from smtp_edge.core.queue.sql.requests import build_token
+from smtp_edge.core.queue.sql.writing.requests import build_token
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.features.http.options import HttpOptions
 from smtp_edge.features.http.parse_budget import ParseBudget

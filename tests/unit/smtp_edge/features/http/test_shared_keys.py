@@ -13,7 +13,7 @@ import pytest
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.workers import Worker
 from smtp_edge.core.queue.entry import KnownRequest
-from smtp_edge.core.queue.sql.requests import build_token
+from smtp_edge.core.queue.sql.writing.requests import build_token
 from smtp_edge.features.http.shared_keys import KeysUnderWay, WorkerQueues
 from tests.waiting import LIMIT_S
 

@@ -18,9 +18,9 @@ from smtp_edge.base.storage.errors import StoreAway, StoreError, StoreInUse
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, utc_now
 from smtp_edge.core.queue.ownership import OwnershipObserver
-from smtp_edge.core.queue.sql.changes import Call
 from smtp_edge.core.queue.sql.read import count_everything
-from tests.e2e.silent_proxy import SilentProxy
+from smtp_edge.core.queue.sql.writing.changes import Call
+from tests.e2e.support.silent_proxy import SilentProxy
 from tests.support.servers.pgbouncer import pgbouncer
 from tests.support.servers.postgresql import PostgreSQL, postgresql
 from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_end, build_new

@@ -22,8 +22,8 @@ from smtp_edge.base.storage.spool import create_directories
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql import read as sql_read
+from smtp_edge.core.queue.sql.schema.totals import Totals
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.sql.totals import Totals
 from smtp_edge.core.queue.sqlite.repair import check
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import MailData

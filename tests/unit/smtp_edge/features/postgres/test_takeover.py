@@ -18,10 +18,10 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEnt
 from smtp_edge.core.queue.ownership import OwnershipObserver
 from smtp_edge.core.queue.sql import read as sql_read
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
-from smtp_edge.core.queue.sql.requests import build_token
+from smtp_edge.core.queue.sql.schema.totals import Totals
+from smtp_edge.core.queue.sql.schema.wait_rows import decode_policy
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.sql.totals import Totals
-from smtp_edge.core.queue.sql.wait_rows import decode_policy
+from smtp_edge.core.queue.sql.writing.requests import build_token
 from smtp_edge.core.queue.wait import NO_WAIT
 from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData

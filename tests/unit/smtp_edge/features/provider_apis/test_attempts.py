@@ -18,7 +18,7 @@ from smtp_edge.features.provider_apis.provider import Response
 from smtp_edge.features.provider_apis.results import find_wait_s
 from smtp_edge.testing.ports import find_port
 from tests.bench.fuzzers import api_fuzz
-from tests.e2e.api_provider import Call, Fault, Provider
+from tests.e2e.support.api_provider import Call, Fault, Provider
 from tests.support.servers.certificates import issue, server_context
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 from tests.unit.smtp_edge.features.provider_apis.exits import open_exit

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from smtp_edge.config.toml_text import build_toml
+from smtp_edge.config.files.toml_text import build_toml
 from smtp_edge.setup.enrollment.shared_settings import select_shared
 
 TEXTS = st.text(st.characters(exclude_categories=("Cs",)), max_size=20)

@@ -1,4 +1,4 @@
-"""What the import makes of configurations. tests/e2e/test_postfix_import.py compares results with a real Postfix."""
+"""What the import makes of configurations. `test_postfix_import.py` compares results with a real Postfix."""
 
 import contextlib
 import re
@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from smtp_edge.config.environment import expand_environment
+from smtp_edge.config.files.environment import expand_environment
 from smtp_edge.tools.postfix_import.reading.defaults import DEFAULTS, STANDARD_SERVICES
 from smtp_edge.tools.postfix_import.reading.machine import Machine, read_copies
 from smtp_edge.tools.postfix_import.reading.syntax import PostfixError, parse_main, parse_master

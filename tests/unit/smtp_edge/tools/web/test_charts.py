@@ -8,9 +8,9 @@ from aiohttp import ClientSession
 
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote
-from smtp_edge.core.queue.sql.changes import Call
 from smtp_edge.core.queue.sql.finding import tallies
-from smtp_edge.core.queue.tally import Counts
+from smtp_edge.core.queue.sql.writing.changes import Call
+from smtp_edge.core.queue.statistics.tally import Counts
 from smtp_edge.tools.web.charts import build_charts
 from smtpmesh.admin.v1 import admin_pb2 as pb
 from tests.unit.smtp_edge.admin.views import Served

@@ -12,7 +12,7 @@ from smtp_edge.base.smtp.peer_stream import LENGTH_BYTES, build_frame, parse_fra
 from smtp_edge.control.moves import keeps_route
 from smtp_edge.control.queue_commands import QueueCommands
 from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.envelope import Transfer
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine.chain import Binding, SinkChain

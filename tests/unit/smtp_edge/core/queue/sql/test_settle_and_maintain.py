@@ -10,9 +10,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, OperatorDecision, Reclassification, to_us
-from smtp_edge.core.queue.sql import insert, maintain
-from smtp_edge.core.queue.sql.settle import finish_if_done, log_stale, settle
-from smtp_edge.core.queue.sql.totals import TotalsChanges
+from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
+from smtp_edge.core.queue.sql.writing import insert, maintain
+from smtp_edge.core.queue.sql.writing.settle import finish_if_done, log_stale, settle
 from smtp_edge.core.queue.sqlite.migrations import migrate
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 

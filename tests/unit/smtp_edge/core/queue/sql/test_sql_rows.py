@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.core.queue.sql.rows import decode_entry, encode_entry, match_keys, to_json
+from smtp_edge.core.queue.sql.schema.rows import decode_entry, encode_entry, match_keys, to_json
 from smtp_edge.envelope import BodyType
 from tests.unit.smtp_edge.core.queue.builders import build_new
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES
+from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.envelope import MailData
 from tests.sqlite_files import connect_sqlite

@@ -10,7 +10,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import QueuedDelivery, QueueEntry, Stored
-from smtp_edge.core.queue.selection import Selection
+from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_new

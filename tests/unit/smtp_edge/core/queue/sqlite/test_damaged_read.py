@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from smtp_edge.core.queue.sql.rows import SCHEMA
+from smtp_edge.core.queue.sql.schema.rows import SCHEMA
 from smtp_edge.core.queue.sqlite import damaged_read
 from smtp_edge.core.queue.sqlite.damaged_read import read_deliveries, read_rows
 from tests.sqlite_files import connect_sqlite

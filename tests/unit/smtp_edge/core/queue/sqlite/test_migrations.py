@@ -7,7 +7,7 @@ import pytest
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.finding.tables import FINDING_TABLES
-from smtp_edge.core.queue.sql.rows import ADDITIONS, AGE_INDEX, SCHEMA, SCHEMA_VERSION
+from smtp_edge.core.queue.sql.schema.rows import ADDITIONS, AGE_INDEX, SCHEMA, SCHEMA_VERSION
 from smtp_edge.core.queue.sqlite import migrations
 from tests.sqlite_files import connect_sqlite
 from tests.unit.smtp_edge.core.queue.builders import AT, build_new

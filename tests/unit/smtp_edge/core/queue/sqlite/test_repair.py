@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from smtp_edge.base.smtp.peer_extension import TOKEN
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.cli import cli
-from smtp_edge.core.queue.sql.rows import PAGE_BYTES
+from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES
 from smtp_edge.core.queue.sqlite import repair as repair_module
 from smtp_edge.core.queue.sqlite.repair import check, repair
 from smtp_edge.core.queue.sqlite.salvage import HELD_REASON, SalvageReport

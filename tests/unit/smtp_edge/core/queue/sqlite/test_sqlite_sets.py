@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from smtp_edge.core.queue.entry import DeliveryState, Settlement, claim_fresh
-from smtp_edge.core.queue.sql.changes import Put, Settle
-from smtp_edge.core.queue.sql.group_commit import Job
-from smtp_edge.core.queue.sql.rows import ADDITIONS, SCHEMA
+from smtp_edge.core.queue.sql.schema.rows import ADDITIONS, SCHEMA
+from smtp_edge.core.queue.sql.writing.changes import Put, Settle
+from smtp_edge.core.queue.sql.writing.group_commit import Job
 from smtp_edge.core.queue.sqlite.sets import apply_sets
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new, build_note
 

@@ -13,7 +13,7 @@ from smtp_edge.base.smtp.dot_stuffing import DotStuffing
 from smtp_edge.core.send.attempt import DeliveryJob, DeliveryTarget
 from smtp_edge.core.send.delivery_client import DeliveryClient
 from smtp_edge.envelope import BodyType, Envelope, MailData, Recipient
-from tests.e2e.corpora import FOLDERS, files_of
+from tests.e2e.support.corpora import FOLDERS, files_of
 from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import Script, SmtpServer, smtp_server

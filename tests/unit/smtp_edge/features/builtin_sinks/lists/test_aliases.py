@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from smtp_edge.config.tables import TableError
+from smtp_edge.config.files.tables import TableError
 from smtp_edge.envelope import Notify, Recipient
 from smtp_edge.features.builtin_sinks.aliases import sink as aliases
 from smtp_edge.features.builtin_sinks.aliases.file import parse_entries

@@ -1,0 +1,1 @@
+"""Reads, builds or removes single header fields."""

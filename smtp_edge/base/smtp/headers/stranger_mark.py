@@ -1,0 +1,67 @@
+"""The header field that says that a stranger has written a message, once the message has left the cluster.
+
+    X-smtpmesh-Stranger: yes             in a file of the `archive` sink, and in the output of `queue cat`
+    X-smtpmesh-Stranger: from=ADDRESS    in incoming mail whose From address could pass for one of ours
+
+Whoever submits a message with the first form counts as a stranger. The second holds only while From has that address,
+so that a list manager behind the node, which replaces From, gets its posts signed. The field can only take rights away,
+so nobody gains by forging it.
+"""
+
+import re
+from collections.abc import Callable
+from urllib.parse import quote
+
+from router.addresses import canonical_address
+from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
+from smtp_edge.config.provider_fields import ANY_PROVIDER
+from smtp_edge.envelope import HEADER_KEPT_MAX
+
+MARK = b"X-smtpmesh-Stranger: yes\r\n"
+AUTHORS_MAX = 10
+"""A message with more From addresses gets `MARK` instead of a field for each."""
+ADDRESS_CHARACTERS_MAX = 900
+"""A longer address is cut, so that its field fits into a line."""
+_MARKS = re.compile(rb"^X-smtpmesh-Stranger:\s*+(\S++)", re.IGNORECASE | re.MULTILINE)
+"""Matches the field also after another server has folded it, or changed the case of its name."""
+_FROM = re.compile(rb"^From[ \t]*+:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MULTILINE)
+
+
+def is_marked(header: bytes) -> bool:
+    """Return True if a message is a stranger's by its stored header, whichever client submits it."""
+    marks = set(_MARKS.findall(header)) if b"tranger:" in header else ()
+    if not marks:
+        return False
+    if b"yes" in marks or len(header) >= HEADER_KEPT_MAX:  # From may stand beyond the part that is kept
+        return True
+    return any(_name_author(author) in marks for author in _list_authors(header))
+
+
+def mark_authors(header: bytes, is_ours: Callable[[str], bool] = lambda _address: True) -> list[bytes]:
+    """Return the fields to put before a stranger's header, for those From addresses that could pass for ours.
+
+    A missing From, or an address without a whole domain, could too, because a server of ours would complete it.
+    """
+    authors = _list_authors(header)
+    is_complete = all("." in author.rpartition("@")[2].strip(".") for author in authors)
+    if not is_complete or not 0 < len(authors) <= AUTHORS_MAX:
+        return [MARK]
+    return [b"X-smtpmesh-Stranger: %b\r\n" % _name_author(author) for author in authors if is_ours(author)]
+
+
+def mark_instructions(header: bytes) -> bytes:
+    """Return what to put before a stranger's header that a sink sends on as its own, as a mailing list does.
+
+    That is the mark if the header has fields that a provider would obey, and otherwise nothing.
+    """
+    return MARK if ANY_PROVIDER.search(header) else b""
+
+
+def _list_authors(header: bytes) -> list[str]:
+    values = (value.replace(b"\r", b"").replace(b"\n", b"") for value in _FROM.findall(header))
+    return find_mailboxes(value.decode("utf-8", "surrogateescape") for value in values)
+
+
+def _name_author(address: str) -> bytes:
+    name = quote(canonical_address(address), safe="@+", errors="surrogateescape")
+    return b"from=" + name[:ADDRESS_CHARACTERS_MAX].encode()

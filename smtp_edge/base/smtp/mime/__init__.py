@@ -1,0 +1,1 @@
+"""Parses MIME, and converts messages between its encodings."""

@@ -1,0 +1,1 @@
+"""Reads and writes the files of a configuration: TOML, tables, variables, and the files that they name."""

@@ -1,0 +1,1 @@
+"""What the queue counts and records for reports: mail by time and age, refusals and outages."""

@@ -1,0 +1,1 @@
+"""Accepted mail survives crashes, cuts, lost disks and upgrades."""

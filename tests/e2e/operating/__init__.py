@@ -1,0 +1,1 @@
+"""The commands and the console, at running nodes."""

@@ -1,0 +1,1 @@
+"""Built-in sinks and users' sinks in real nodes, with the programs that they call."""

@@ -1,0 +1,1 @@
+"""The servers, clients and set-ups that the end-to-end tests share."""
