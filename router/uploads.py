@@ -66,9 +66,9 @@ class LineLoad:
         """Return the bytes behind which a message waits."""
         return sum(self.bytes_by_class[: classify_size(size_bytes) + 1])
 
-    def has_room(self, size_bytes: int, horizon_s: float) -> bool:
+    def has_room(self, size_bytes: int, target_delay_s: float) -> bool:
         """Return True if a message may begin, because the bytes ahead of it need at most this time."""
-        return self.count_ahead(size_bytes) <= max(horizon_s * self.bytes_per_s, self.spare_count * size_bytes)
+        return self.count_ahead(size_bytes) <= max(target_delay_s * self.bytes_per_s, self.spare_count * size_bytes)
 
     def estimate_finish_s(self, size_bytes: int) -> float:
         """Return the seconds after which a message that begins now will have passed."""

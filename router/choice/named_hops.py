@@ -62,7 +62,7 @@ def choose_named(context: RoutingContext, peers: PeerChooser) -> Choice:
             return Selected(own_exit, Rule.NAMED)
         if link is not None and exclusion is not None:
             exclusions[link] = exclusion
-            context.too_narrow += narrow_lines.list_rivals(context, link) if exclusion.reason.is_busy else ()
+            context.too_narrow += narrow_lines.list_on_same_uplink(context, link) if exclusion.reason.is_busy else ()
         if _keeps_to_hop(context, link, exclusion):
             break
     may_go_around = context.query.trace and (context.query.overdue or not _has_busy_hop(context, exclusions))

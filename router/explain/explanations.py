@@ -179,7 +179,7 @@ class Explanations:
         """Return the links to the peers and the class's exits, and to other configured exits if there are few."""
         if view.named_hops:
             return dict.fromkeys([*view.named, *view.peers])
-        others = self.adjacency.standing.values()
+        others = self.adjacency.permanent.values()
         if len(others) > EDGES_SHOWN_MAX:
             others = self.views.get_network(now).links.values()
         hop_ids = (*view.destination.exits, *view.destination.fallbacks)
@@ -396,7 +396,7 @@ class Explanations:
             if node.node_id in serving:
                 for hop_id in list_standby(node):
                     standby[hop_id][node.node_id] = name_machine(node)
-        for hop_id, link in self.adjacency.standing.items():
+        for hop_id, link in self.adjacency.permanent.items():
             limiter = link.limiter or Limiter(hop_id)
             rate_share, quota_share = self.limits.estimate_shares(link.hop, dead, now)
             rate_mps = min((rate_share * pace.cluster_mps for pace in limiter.paces), default=math.inf)

@@ -72,11 +72,11 @@ class Levels(NamedTuple):
 class Advertiser:
     """Selects and describes the links of one node for gossip.
 
-    `standing` are its links to peers and configured exits, and `domains` the other ones, both by hop id.
+    `permanent` are its links to peers and configured exits, and `domains` the other ones, both by hop id.
     """
 
-    def __init__(self, standing: Mapping[str, MeasuredLink], domains: Mapping[str, MeasuredLink]) -> None:
-        self._standing = standing
+    def __init__(self, permanent: Mapping[str, MeasuredLink], domains: Mapping[str, MeasuredLink]) -> None:
+        self._permanent = permanent
         self._domains = domains
         self._shown_domains: dict[str, MeasuredLink] = {}
         """The links in `domains` that tell other nodes something."""
@@ -113,7 +113,7 @@ class Advertiser:
 
     def _list_shown_domains(self) -> list[MeasuredLink]:
         """Return the links to domains that are advertised. A node without peers advertises none."""
-        if not self._shown_domains or all(link.is_exit for link in self._standing.values()):
+        if not self._shown_domains or all(link.is_exit for link in self._permanent.values()):
             return []
         return _select_last_used(self._shown_domains.values())
 
@@ -151,7 +151,7 @@ class Advertiser:
 
     def has_drifted(self, now: float) -> bool:
         """Return True if the measurements have changed enough since the last call to be advertised again."""
-        if now - self._compared_at < max(DRIFT_S, SCAN_PER_LINK_S * len(self._standing)):
+        if now - self._compared_at < max(DRIFT_S, SCAN_PER_LINK_S * len(self._permanent)):
             return False
         self._compared_at = now
         before = self._levels
@@ -161,7 +161,7 @@ class Advertiser:
 
     def _list_standing(self) -> list[MeasuredLink]:
         """Return the links to peers and configured exits, except those on standby, of which others need not know."""
-        return [link for link in self._standing.values() if not link.is_on_standby]
+        return [link for link in self._permanent.values() if not link.is_on_standby]
 
     def _list_classes(self, link: MeasuredLink) -> tuple[str, ...]:
         """Return the classes whose policies allow a link. A smart host's size limit is advertised separately."""

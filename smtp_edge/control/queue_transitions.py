@@ -24,7 +24,7 @@ from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.classify import plan_split
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, OperatorDecision, Settlement, plan_state
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.restriction import UNRESTRICTED, Restriction

@@ -7,20 +7,21 @@ sink. The first node runs it, because its files must stay valid when another nod
 from collections.abc import Sequence
 
 from smtp_edge.config.settings import Settings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
 
 
-def check_shared_sinks(bindings: Sequence[Binding], settings: Settings) -> list[str]:
+def check_shared_sinks(configured_sinks: Sequence[ConfiguredSink], settings: Settings) -> list[str]:
     """Return a warning for each such sink at the first node. At any other node, raise SinkError instead."""
     sources = settings.sources
     if sources.shared_path is None:
         return []
-    shared = bindings[: len(sources.shared.get("sink", ()))]  # the shared file's sinks come first
+    shared = configured_sinks[: len(sources.shared.get("sink", ()))]  # the shared file's sinks come first
     texts = [
-        f"sink {binding.name} must run on one node only, so nodes that join refuse it in {sources.shared_path.name}; "
+        f"sink {configured.name} must run on one node only, "
+        f"so nodes that join refuse it in {sources.shared_path.name}; "
         f"move it to the {sources.path.name} of one node, and route its mail there"
-        for binding in shared
-        if binding.sink.alone
+        for configured in shared
+        if configured.sink.alone
     ]
     if texts and not _is_first_node(settings):
         raise SinkError(texts[0])

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.api import Avoid, DeliveryOutcome, LinkOutcome, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.bindings import find_class, load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
+from smtp_edge.sinks.engine.loading import find_class, load_sinks
 
 ROUTING_EVENTS = ("route", "outcome", "link")
 _SERVER_TABLE = re.compile(r"\b(tcp|socketmap|ldap|pgsql|mysql):")
@@ -30,7 +30,7 @@ class SimulatedSink(Sink):
     def __init__(self, create: Any, on_answer: Any) -> None:
         self.sink: Sink = create()
         self._on_answer = on_answer
-        self.events = tuple(filter(Binding("", self.sink).handles, ROUTING_EVENTS))
+        self.events = tuple(filter(ConfiguredSink("", self.sink).handles, ROUTING_EVENTS))
         self.routes_each_recipient = self.sink.routes_each_recipient
         self.alone = self.sink.alone
         self.watched_files = self.sink.watched_files
@@ -67,7 +67,7 @@ def name_sink(use: str | Sink | type[Sink]) -> str:
 
 def simulate_sink(
     use: str | Sink | type[Sink], section: SinkSettings, on_answer: OnAnswer
-) -> tuple[SinkSettings, Binding]:
+) -> tuple[SinkSettings, ConfiguredSink]:
     """Return a section with which a simulated relay runs the sink `use`, and a sample of that sink.
 
     `section` has the sink's name, rule and settings. Raises SinkError with the reason if it cannot be simulated.
@@ -75,14 +75,14 @@ def simulate_sink(
     if table := _SERVER_TABLE.search(repr(section.with_)):
         raise SinkError(f"its {table[1]} table needs a server")
     create = partial(_create, use, section)
-    sample = Binding(section.name, create())
+    sample = ConfiguredSink(section.name, create())
     if not sample.handles("route"):
         raise SinkError("it does not route")
     if sample.sink.outside_servers:
         raise SinkError("it needs a server")
     arguments = {"create": create, "on_answer": partial(on_answer, section.name)}
     simulated = replace(section, use=f"{__name__}:SimulatedSink", on_failure="tempfail", with_=arguments)
-    load_bindings([simulated])  # finds a mistake in the rule now, and not when a relay starts
+    load_sinks([simulated])  # finds a mistake in the rule now, and not when a relay starts
     return simulated, sample
 
 
@@ -95,4 +95,4 @@ def _create(use: str | Sink | type[Sink], section: SinkSettings) -> Sink:
     sink_class = find_class(use) if isinstance(use, str) else use
     if getattr(sink_class, "route", Sink.route) is Sink.route:
         raise SinkError("it does not route")
-    return load_bindings([section])[0].sink if isinstance(use, str) else use(**section.with_)
+    return load_sinks([section])[0].sink if isinstance(use, str) else use(**section.with_)

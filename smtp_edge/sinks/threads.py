@@ -1,6 +1,6 @@
 """Provides the threads in which sinks do blocking work.
 
-Each binding has its own, because a call that hangs keeps its thread even after its time limit. So a sink can occupy
+Each sink has its own, because a call that hangs keeps its thread even after its time limit. So a sink can occupy
 neither the threads of another sink nor those of the queue.
 """
 
@@ -11,11 +11,11 @@ from contextvars import ContextVar
 from smtp_edge.base.runtime.breadcrumbs import MarkingExecutor
 
 THREADS_MAX = 16
-"""Most threads of one binding. Further calls wait for one, within their time limit."""
+"""Most threads of one sink. Further calls wait for one, within their time limit."""
 
 
 class SinkThreads:
-    """The threads of one binding. They are started when they are needed."""
+    """The threads of one sink. They are started when they are needed."""
 
     def __init__(self) -> None:
         self._pool: MarkingExecutor | None = None
@@ -36,7 +36,7 @@ class SinkThreads:
 own_threads: ContextVar[SinkThreads | None] = ContextVar("own_threads", default=None)
 """The threads of the sink whose code is running. Tasks that the sink starts inherit them."""
 _UNBOUND = SinkThreads()
-"""The threads for code that runs outside the calls of a binding, as when a test calls a sink directly."""
+"""The threads for code that runs outside the calls of a sink, as when a test calls a sink directly."""
 
 
 async def offload[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

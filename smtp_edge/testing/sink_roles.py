@@ -9,7 +9,7 @@ from pathlib import Path
 
 from smtp_edge.config.files.code_files import find_code_file
 from smtp_edge.config.settings import Settings
-from smtp_edge.sinks.engine.bindings import BUILT_IN
+from smtp_edge.sinks.engine.loading import BUILT_IN
 
 ROUTING_SINKS = ("aliases", "lists", "rewrite", "srs", "transport")
 """The built-in sinks that choose hops, or that exist to change the addresses by which routes are chosen."""

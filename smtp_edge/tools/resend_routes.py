@@ -10,8 +10,8 @@ from smtp_edge.core.queue.classify import Classifier
 from smtp_edge.core.queue.route_selectors import RouteSelectors
 from smtp_edge.envelope import Origin, Recipient
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.engine.loading import BUILT_IN, find_class
 
 
 class ResendRoutes:

@@ -14,7 +14,7 @@ from types import UnionType
 from typing import Any, get_args, get_origin
 
 from smtp_edge.features.builtin_sinks.lists.addresses import MailingList
-from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
+from smtp_edge.sinks.engine.loading import BUILT_IN, find_class
 from tests.manual import keys
 from tests.manual.fields import read_field_docstrings
 from tests.manual.markdown import DOCS, build_entry, build_page, demand_same, show_default, wrap

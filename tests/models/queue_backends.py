@@ -12,7 +12,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.sql.writing.transfer import count_adoptions
+from smtp_edge.core.queue.sql.writing.adoption import count_adoptions
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData

@@ -164,7 +164,7 @@ class Trial:
             return
         news = [self.draw_message(dice) for _ in range(dice.pick(1, 2, 4))]
         claim = dice.chance()
-        puts = (self.store.put(new, accept_token=new.entry.origin, claim=claim) for new in news)
+        puts = (self.store.put(new, accept_token=new.entry.global_id, claim=claim) for new in news)
         for new, stored in zip(news, await self.commit(dice, *puts), strict=True):
             assert len(stored.claims) == claim * len(new.deliveries)
             self.expect(new)
@@ -176,7 +176,7 @@ class Trial:
         for first in dice.some(new for new in self.transfers if new.entry.queue_id in waiting)[:1]:
             entry = replace(first.entry, queue_id=next(self.ids))
             again = NewEntry(entry, tuple(it.but(queue_id=entry.queue_id) for it in first.deliveries))
-            assert (await self.store.put(again, accept_token=entry.origin)).duplicate_of == first.entry.queue_id
+            assert (await self.store.put(again, accept_token=entry.global_id)).duplicate_of == first.entry.queue_id
 
     async def claim(self, dice: Dice) -> None:
         free = self.model.list_free()

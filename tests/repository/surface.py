@@ -25,7 +25,7 @@ from smtp_edge.config.sections.feedback import FEEDBACK_PATH
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import Section, list_keys
 from smtp_edge.features.http.session import METHODS
-from smtp_edge.sinks.engine.bindings import BUILT_IN as SINKS
+from smtp_edge.sinks.engine.loading import BUILT_IN as SINKS
 from smtp_edge.tools.sandbox import http_calls
 from smtp_edge.tools.web.access import TokenGate
 from smtp_edge.tools.web.live import LivePage

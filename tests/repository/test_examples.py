@@ -25,7 +25,7 @@ from smtp_edge.config.files.environment import expand_environment
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import SectionError, parse_section
-from smtp_edge.sinks.engine.bindings import BUILT_IN
+from smtp_edge.sinks.engine.loading import BUILT_IN
 from smtp_edge.tools.sandbox.http_calls import METHODS
 from tests.repository.manifests import HELM, render
 from tests.repository.monitoring_files import PROMTOOL

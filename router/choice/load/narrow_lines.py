@@ -1,7 +1,7 @@
 """Routes large mail over lines whose bandwidth is known. Mail on other lines is not affected.
 
-The rules are the same for a link of this node (`router.links.line`) and for the lines behind a peer, whose load the
-peer reports with its credit:
+The rules are the same for a link of this node (`router.links.bandwidth`) and for the lines behind a peer, whose load
+the peer reports with its credit:
 
 1. A full line begins no further message. Its link counts as full, which opens longer paths. Each line takes mail as it
    drains, so the split needs no arithmetic.
@@ -22,13 +22,13 @@ from router.choice.views.class_view import ClassView
 from router.choice.views.context import RoutingContext
 from router.choice.views.tier import Tier
 from router.decision import Credit, RouteQuery
-from router.links.line import JUST_MOVED_S
+from router.links.bandwidth import JUST_MOVED_S
 from router.links.measured_link import MeasuredLink
 from router.uploads import SIZE_CLASS_COUNT, UPLOAD_BYTES_MIN, LineLoad, classify_size, join_loads, sum_by_class
 from router.value import replace, value
 from router.waiting import NoHop, Obstacle
 
-CREDIT_HORIZON_S = 2.0
+CREDIT_DELAY_S = 2.0
 """A message is sent to a peer if the bytes ahead of it will need at most this long when it arrives there.
 
 Waiting mail is routed again once a second, so with a lower value the peer's lines run idle.
@@ -38,14 +38,14 @@ TOLERATED_S = 2.0
 
 
 @value
-class Way:
+class PathEstimate:
     """A first hop, and what the lines from there on would do with one message."""
 
     link: MeasuredLink
     finish_s: float
     """When the message would have passed all lines that are known."""
     bytes_per_s: float
-    """The rate at which the way takes mail off the backlog."""
+    """The rate at which the path takes mail off the backlog."""
     ahead_bytes: int
 
 
@@ -78,7 +78,7 @@ def has_room_behind(link: MeasuredLink, credit: PeerCredit, size_bytes: int, now
         return True
     own = link.line.describe_load(now)
     crossing_s = own.estimate_finish_s(size_bytes) if own is not None else 0.0
-    return behind.has_room(size_bytes, CREDIT_HORIZON_S + crossing_s)
+    return behind.has_room(size_bytes, CREDIT_DELAY_S + crossing_s)
 
 
 def is_draining(tier: Tier, query: RouteQuery, traffic: Traffic, now: float) -> bool:
@@ -99,25 +99,25 @@ def list_too_narrow(
     """Return those of a message's first hops that should leave it to quicker ones. `links` says which are free."""
     query = context.query
     traffic = backlogs.read_traffic(query.class_id)
-    ways = [_describe_way(context, link, _read_credit(traffic, link, query), links[link]) for link in links]
+    estimates = [_estimate_path(context, link, _read_credit(traffic, link, query), links[link]) for link in links]
     upstream_count = sum(backlogs.get_peer_load(node_id, query.class_id).waiting_count for node_id in query.trace)
     backlog_bytes = (backlogs.count_waiting(query.class_id) + upstream_count) * traffic.mean_bytes
     too_narrow = []
-    for way in ways:
-        quicker = [other for other in ways if other.finish_s < way.finish_s and other.bytes_per_s]
-        if quicker and way.finish_s > max(TOLERATED_S, _estimate_backlog_s(quicker, backlog_bytes)):
-            too_narrow.append(way.link)
+    for estimate in estimates:
+        quicker = [other for other in estimates if other.finish_s < estimate.finish_s and other.bytes_per_s]
+        if quicker and estimate.finish_s > max(TOLERATED_S, _estimate_backlog_s(quicker, backlog_bytes)):
+            too_narrow.append(estimate.link)
     return tuple(too_narrow)
 
 
-def list_rivals(context: RoutingContext, link: MeasuredLink) -> tuple[MeasuredLink, ...]:
+def list_on_same_uplink(context: RoutingContext, link: MeasuredLink) -> tuple[MeasuredLink, ...]:
     """Return the exits to which a large message need not overflow from an exit, since they share its full uplink."""
     line = link.line
-    if context.now >= line.rivals_until or context.query.size_bytes < UPLOAD_BYTES_MIN:
+    if context.now >= line.shares_uplink_until or context.query.size_bytes < UPLOAD_BYTES_MIN:
         return ()
     if link.hop in context.exclusions or not line.is_moving(context.now, JUST_MOVED_S):
         return ()
-    return tuple(other for other in context.view.exits if other.hop in line.rivals)
+    return tuple(other for other in context.view.exits if other.hop in line.shares_uplink_with)
 
 
 def waits_for_line(context: RoutingContext, link: MeasuredLink) -> bool:
@@ -138,7 +138,7 @@ def passes_soon(context: RoutingContext, exits: Sequence[MeasuredLink], backlogs
     lines = [link.line for link in usable if link.is_moving(context.now)]
     bytes_per_s = sum(line.estimate_throughput(context.now) for line in lines)
     ahead_bytes = (context.waiting_count - 1) * backlogs.read_traffic(context.query.class_id).mean_bytes
-    return ahead_bytes < CREDIT_HORIZON_S * bytes_per_s
+    return ahead_bytes < CREDIT_DELAY_S * bytes_per_s
 
 
 def keeps_mail(context: RoutingContext, link: MeasuredLink) -> bool:
@@ -212,8 +212,8 @@ def _is_full(link: MeasuredLink, credit: PeerCredit, size_bytes: int, now: float
     return not (link.has_room(size_bytes, now) and has_room_behind(link, credit, size_bytes, now))
 
 
-def _describe_way(context: RoutingContext, link: MeasuredLink, credit: PeerCredit, is_free: bool) -> Way:
-    """Describe a way. If something other than its lines holds it up, it counts with the rate that it has lately had."""
+def _estimate_path(context: RoutingContext, link: MeasuredLink, credit: PeerCredit, is_free: bool) -> PathEstimate:
+    """Estimate a path. If something other than its lines holds it up, it counts with its recent rate."""
     size_bytes = context.query.size_bytes
     now = context.now
     loads = _list_loads(link, credit, now)
@@ -222,9 +222,11 @@ def _describe_way(context: RoutingContext, link: MeasuredLink, credit: PeerCredi
         bytes_per_s = min(bytes_per_s, link.line.estimate_throughput(now))
     ahead_bytes = max((load.count_ahead(size_bytes) for load in loads), default=0)
     waits_s = max((load.count_ahead(size_bytes) / load.bytes_per_s for load in loads), default=0.0)
-    return Way(link, waits_s + sum(size_bytes / load.bytes_per_s for load in loads), bytes_per_s, ahead_bytes)
+    return PathEstimate(link, waits_s + sum(size_bytes / load.bytes_per_s for load in loads), bytes_per_s, ahead_bytes)
 
 
-def _estimate_backlog_s(ways: Sequence[Way], backlog_bytes: float) -> float:
-    """Return how long some ways together need for what they have, and for a backlog."""
-    return (backlog_bytes + sum(way.ahead_bytes for way in ways)) / sum(way.bytes_per_s for way in ways)
+def _estimate_backlog_s(estimates: Sequence[PathEstimate], backlog_bytes: float) -> float:
+    """Return how long some paths together need for what they have, and for a backlog."""
+    return (backlog_bytes + sum(estimate.ahead_bytes for estimate in estimates)) / sum(
+        estimate.bytes_per_s for estimate in estimates
+    )

@@ -197,7 +197,7 @@ class ClassViews:
     def get_network(self, now: float) -> PeerNetwork:
         """Return this node's links to other nodes, with the paths through them."""
         if self._network is None:
-            links = [link for link in self._adjacency.standing.values() if not link.is_exit]
+            links = [link for link in self._adjacency.permanent.values() if not link.is_exit]
             self._network = PeerNetwork(self._node_id, self.topology, links, self.counts, now)
         return self._network
 
@@ -278,7 +278,7 @@ class ClassViews:
 
     def find_provider(self, hop_id: str) -> str:
         """Return the provider of a smart host, or an empty string. Other nodes know that of a host `elsewhere`."""
-        if (link := self._adjacency.standing.get(hop_id)) is not None:
+        if (link := self._adjacency.permanent.get(hop_id)) is not None:
             return link.terms.provider
         advertised = (edge["link"].provider for edge in self.topology.graph.pred.get(hop_id, {}).values())
         return self.get_terms(hop_id).provider or max(advertised, default="")
@@ -288,7 +288,7 @@ class ClassViews:
 
         A domain is idle if it has no link, no mail, and no pin by an operator.
         """
-        unlinked = self.classes.keys() - self._adjacency.domains.keys() - self._adjacency.standing.keys()
+        unlinked = self.classes.keys() - self._adjacency.domains.keys() - self._adjacency.permanent.keys()
         idle = {name for name in unlinked - self.pins.keys() if name.startswith(DIRECT_PREFIX) and not has_mail(name)}
         hops = set(removed)
         for class_id in idle:
@@ -369,7 +369,7 @@ class ClassViews:
         """
         if now < self._next_reweigh_at:
             return False
-        links = self._adjacency.standing.values()
+        links = self._adjacency.permanent.values()
         for link in links:
             if link.hop not in self._weights:  # a link that is seen for the first time has not changed
                 self._weights[link.hop] = _weigh(link, now)
@@ -397,7 +397,7 @@ class ClassViews:
 
     def list_full(self) -> tuple[str, ...]:
         """Return the ids of the peers and smart hosts whose links were full when they were last weighed, sorted."""
-        hops = (link.hop for link in self._adjacency.standing.values() if link.hop.kind is not MX)
+        hops = (link.hop for link in self._adjacency.permanent.values() if link.hop.kind is not MX)
         return tuple(sorted(hop.id for hop in hops if self._weights.get(hop, UNUSABLE).is_full))
 
 

@@ -15,7 +15,6 @@ from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
 from smtp_edge.admin.responses.records import convert_mail, convert_refusal, find_members, narrow_recipients
 from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S
-from smtp_edge.core.queue.search.naming import Naming
 from smtp_edge.core.queue.search.query import (
     COPIES_MAX,
     AttemptFilter,
@@ -25,6 +24,7 @@ from smtp_edge.core.queue.search.query import (
     build_condition,
     build_word_condition,
 )
+from smtp_edge.core.queue.search.searched_recipients import Naming
 from smtp_edge.core.queue.sql.finding.finder import Found, compute_span
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
@@ -210,7 +210,7 @@ def read_query(asked: pb.MailFilter, node_ids: Collection[str]) -> Query:
 
 def _drop_other_copies(items: Sequence[Found], query: Query) -> list[Found]:
     """Leave out the records that do not match, if a peer has passed on more than `COPIES_MAX` copies of a message."""
-    origins = [item.queue_id if isinstance(item, FoundRefusal) else item.entry.origin for item in items]
+    origins = [item.queue_id if isinstance(item, FoundRefusal) else item.entry.global_id for item in items]
     counts = Counter(origins)
     pairs = zip(items, origins, strict=True)
     return [item for item, origin in pairs if counts[origin] <= COPIES_MAX or query.matches(item.facts)]

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from smtp_edge.base.monitoring.histogram import find_bucket
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     EXPANSION,
     HistoryEvent,
 )
-from smtp_edge.core.queue.search.naming import Naming
 from smtp_edge.core.queue.search.query import COPIES_MAX
+from smtp_edge.core.queue.search.searched_recipients import Naming
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 BY_URGENCY = (

@@ -148,7 +148,7 @@ async def read_sample(node: Node) -> MetricsSample:
 
 def _count_sent_bytes(node: Node) -> Counter[SentBytes]:
     """Return the bytes that each link has carried. Domains come and go, so they are all counted as `OTHER`."""
-    counts = Counter({SentBytes(OTHER, OTHER, "mail"): node.engine.lines.former_bytes})
+    counts = Counter({SentBytes(OTHER, OTHER, "mail"): node.engine.uploads.former_bytes})
     links = node.engine.measured_links()
     named = set(islice((link for link in links if link.hop.kind is not HopKind.MX), HOPS_MAX))
     for link in links:

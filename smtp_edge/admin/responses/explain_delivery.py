@@ -22,10 +22,10 @@ from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
 from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
-from smtp_edge.core.queue.history_lines import (
-    AttemptLine,
+from smtp_edge.core.queue.history_events import (
+    AttemptDetail,
     HistoryEvent,
-    RecipientsLine,
+    RecipientsDetail,
     add_reading,
     split_reading,
 )
@@ -199,7 +199,7 @@ def _find_remark(history: MessageHistory, delivery: QueuedDelivery) -> str:
     """Return what a sink has told the operator at a delivery's last attempt, or an empty string."""
     attempts = (note for note in reversed(history.notes) if note.event in ATTEMPTS and note.hop == delivery.last_hop)
     detail, _ = split_reading(next((note.detail for note in attempts), ""))
-    return AttemptLine.read(detail).remark
+    return AttemptDetail.read(detail).remark
 
 
 def explain_ending(history: MessageHistory, delivery: QueuedDelivery, note: HistoryNote) -> pb.DeliveryReason:
@@ -207,7 +207,7 @@ def explain_ending(history: MessageHistory, delivery: QueuedDelivery, note: Hist
     shown = convert.convert_delivery(Claim(history.entry, delivery, 0), None)
     joiner = "to" if delivery.state is DeliveryState.RELAYED else "at"
     where = f" {joiner} {_name_last_hop(note.hop)}" if note.hop else ""
-    line = RecipientsLine.read(note.detail)
+    line = RecipientsDetail.read(note.detail)
     reply = add_reading(delivery.wait.reply, line and line.reading)
     answer = f"{delivery.state.value}{where} at {convert.convert_time(note.at)}: {reply}"
     return pb.DeliveryReason(delivery=shown, answer=answer, next=FINISHED)

@@ -8,10 +8,10 @@ from router.value import replace
 from router.waiting import describe_failure, names_host
 from smtp_edge.admin.wording import THEN
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery
-from smtp_edge.core.queue.history_lines import (
-    AttemptLine,
+from smtp_edge.core.queue.history_events import (
+    AttemptDetail,
     HistoryEvent,
-    RecipientsLine,
+    RecipientsDetail,
 )
 from smtp_edge.core.queue.search.fates import list_divided_attempts
 from smtp_edge.core.queue.search.query import COPIES_MAX
@@ -39,7 +39,7 @@ def explain_lateness(delivery: QueuedDelivery, notes: Sequence[HistoryNote], del
 
 
 def _is_refusal(note: HistoryNote) -> bool:
-    return note.event == HistoryEvent.ATTEMPT and AttemptLine.read(note.detail).kind == OutcomeKind.MESSAGE_REFUSED
+    return note.event == HistoryEvent.ATTEMPT and AttemptDetail.read(note.detail).kind == OutcomeKind.MESSAGE_REFUSED
 
 
 def _cut_at_end(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Sequence[HistoryNote]:
@@ -50,7 +50,9 @@ def _cut_at_end(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Seque
 
 
 def _keep_own_replies(
-    delivery: QueuedDelivery, notes: Sequence[HistoryNote], divided: Mapping[tuple[datetime, str], list[RecipientsLine]]
+    delivery: QueuedDelivery,
+    notes: Sequence[HistoryNote],
+    divided: Mapping[tuple[datetime, str], list[RecipientsDetail]],
 ) -> list[HistoryNote]:
     """Give each attempt with several replies the one that all of a delivery's recipients got, or leave it out."""
     addresses = {recipient.address for recipient in delivery.recipients}

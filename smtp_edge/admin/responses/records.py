@@ -16,19 +16,19 @@ from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure
 from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.config.own_classes import EXPANSION
-from smtp_edge.core.queue import history_lines
+from smtp_edge.core.queue import history_events
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
-from smtp_edge.core.queue.history_lines import (
-    AdoptionLine,
+from smtp_edge.core.queue.history_events import (
+    AdoptionDetail,
     HistoryEvent,
-    NoticeLine,
-    RecipientsLine,
+    NoticeDetail,
+    RecipientsDetail,
     split_reading,
     strip_credit,
 )
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_late_outcomes
 from smtp_edge.core.queue.queue_ids import read_time
-from smtp_edge.core.queue.search.fates import Fate, list_divided_attempts, list_fates
+from smtp_edge.core.queue.search.fates import RecipientStatus, list_divided_attempts, list_fates
 from smtp_edge.core.queue.search.query import COPIES_MAX, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
@@ -100,7 +100,7 @@ def convert_mail(
     return pb.MailRecord(
         node_name=node_name,
         queue_id=mail.queue_id,
-        origin=entry.origin or mail.queue_id,
+        origin=entry.global_id or mail.queue_id,
         relays_before=len(entry.trace),
         received_at=convert_time(entry.received_at),
         sender=facts.sender,
@@ -138,7 +138,7 @@ def _keep_history_of(members: Sequence[QueuedDelivery], mail: FoundMail) -> Foun
     hops -= {delivery.last_hop for delivery in mail.deliveries if delivery not in members}
 
     def is_theirs(note: HistoryNote) -> bool:
-        line = RecipientsLine.read(note.detail)
+        line = RecipientsDetail.read(note.detail)
         is_named = line.copy in copies if line else note.detail in addresses
         return is_named or note.reply in replies or note.hop in hops
 
@@ -200,7 +200,7 @@ class _Outcomes:
         yield from (self._convert_apart(fate, note) for fate, note in apart if note.event == HistoryEvent.TAKEN)
         yield from self._list_unnamed_handover()
 
-    def _convert_apart(self, fate: Fate, note: HistoryNote) -> pb.MailOutcome:
+    def _convert_apart(self, fate: RecipientStatus, note: HistoryNote) -> pb.MailOutcome:
         """Convert recipients that a line of history has ended apart from their delivery."""
         delivery = fate.delivery
         addresses = [recipient.address for recipient in delivery.recipients] + [UNNAMED] * fate.has_unnamed
@@ -310,7 +310,7 @@ def _add_owners[Line: (HistoryNote, _Shown)](notes: Sequence[Line], node_name: s
     history = []
     for note in reversed(notes):
         history.append((note, node_name))
-        if note.event == HistoryEvent.ADOPTED and (adoption := AdoptionLine.read(note.detail)):
+        if note.event == HistoryEvent.ADOPTED and (adoption := AdoptionDetail.read(note.detail)):
             node_name = adoption.former_owner
     return history[::-1]
 
@@ -358,7 +358,7 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
     arrived_at = read_time(mail.queue_id) or entry.received_at
     if entry.trace:
         arrival = _Shown(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
-    elif entry.client.startswith(history_lines.EXPANSION):
+    elif entry.client.startswith(history_events.EXPANSION):
         arrival = _Shown(arrived_at, "created", detail=f"as {mail.queue_id} by the {entry.client}")
     else:
         arrival = _Shown(arrived_at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")
@@ -401,9 +401,9 @@ def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]], taken: 
     if note.event == HistoryEvent.RELAYED:
         shown = shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
         return shown._replace(detail=f"for {_name_some(taken)}; {shown.detail}") if taken else shown
-    if line := RecipientsLine.read(note.detail):
+    if line := RecipientsDetail.read(note.detail):
         return shown._replace(detail=f"for {line.describe()}")
-    if note.event != HistoryEvent.BOUNCED or not (notice := NoticeLine.read(note.detail)):
+    if note.event != HistoryEvent.BOUNCED or not (notice := NoticeDetail.read(note.detail)):
         return shown
     if notice.is_bounce:
         return shown._replace(detail=f"the bounce to the sender has the id {notice.queue_id}")

@@ -33,7 +33,7 @@ class TableRouting:
 async def ask_tables(node: Node, delivery: RouteRequest) -> TableRouting:
     """Return the first answer of the `transport` sinks whose rules select a delivery."""
     facts = MessageFacts(Client("", user=delivery.user), delivery.sender, delivery.recipients, delivery.size_bytes)
-    sinks = {binding.name: binding.sink for binding in reversed(node.sinks.bindings)}
+    sinks = {configured.name: configured.sink for configured in reversed(node.sinks.configured_sinks)}
     unasked: list[str] = []
     for name in node.sinks.name_routers(facts):
         sink = sinks[name]

@@ -73,11 +73,11 @@ def _needs_operator(reading: Reading) -> bool:
 
 def _seems_to_work(context: Context, hop: Hop, class_id: str, refusal: Refusal) -> bool:
     """Return True if a host has accepted mail at any node since it refused a delivery, or has had little time to."""
-    observer = context.observer
-    evidence = observer.gather_evidence(hop, class_id, refusal)
-    if evidence.shows_trouble or evidence.may_have_cap or observer.refuses_all(hop):
+    routing = context.routing
+    evidence = routing.gather_evidence(hop, class_id, refusal)
+    if evidence.shows_trouble or evidence.may_have_cap or routing.refuses_all(hop):
         return False
     has_accepted = (
-        evidence.accepted_other_mail or observer.find_success_elsewhere(hop, class_id) > refusal.first_refused_at
+        evidence.accepted_other_mail or routing.find_success_elsewhere(hop, class_id) > refusal.first_refused_at
     )
     return has_accepted or evidence.age_s < UNTESTED_S

@@ -6,7 +6,7 @@ from smtp_edge.base.monitoring.causes import CRITICAL, NOTE, WARNING, Cause
 from smtp_edge.base.monitoring.findings import Finding
 from smtp_edge.base.monitoring.problems import tidy_line
 from smtp_edge.base.runtime.outside_server import REMEMBERED_S
-from smtp_edge.sinks.engine.chain import ACCEPT, BREAK_AFTER, QUARANTINE, TEMPFAIL, Binding
+from smtp_edge.sinks.engine.chain import ACCEPT, BREAK_AFTER, QUARANTINE, TEMPFAIL, ConfiguredSink
 
 FAILURES_MIN = 3
 """Fewer failures in a row may be the fault of one message."""
@@ -25,21 +25,23 @@ EFFECTS = {
 }
 
 
-def find_failing_sinks(bindings: Iterable[Binding], now: float) -> Iterator[Finding]:
+def find_failing_sinks(configured_sinks: Iterable[ConfiguredSink], now: float) -> Iterator[Finding]:
     """Yield a finding for each sink that keeps failing. One that lacks a server has that server as its subject."""
-    for binding in bindings:
-        level, effect = EFFECTS[binding.on_failure]
-        name = binding.name
-        if now - binding.refused_edit.at < REFUSED_EDIT_S:  # it recurs at each retry, however much other mail passes
-            text = f"sink {name} may not replace a body, so {effect}; {binding.refused_edit.reason}"
+    for configured in configured_sinks:
+        level, effect = EFFECTS[configured.on_failure]
+        name = configured.name
+        if now - configured.refused_edit.at < REFUSED_EDIT_S:  # it recurs at each retry, however much other mail passes
+            text = f"sink {name} may not replace a body, so {effect}; {configured.refused_edit.reason}"
             yield Finding(Cause.PROTECTED_BODY, name, WARNING, text)
-        if now - binding.skipped_signer.at < SKIPPED_SIGNER_S:
-            text = f"sink {name} answers Accept, so {binding.skipped_signer.signer} does not sign; None lets mail go on"
+        if now - configured.skipped_signer.at < SKIPPED_SIGNER_S:
+            text = (
+                f"sink {name} answers Accept, so {configured.skipped_signer.signer} does not sign; None lets mail go on"
+            )
             yield Finding(Cause.SIGNER_SKIPPED, name, NOTE, text)
-        if faults := dict.fromkeys(binding.sink.list_faults()):
+        if faults := dict.fromkeys(configured.sink.list_faults()):
             text = tidy_line(f"sink {name} {'; '.join(faults)}")
             yield Finding(Cause.SINK_FAILED, name, WARNING, text)
-        for run in binding.failure_runs.values():
+        for run in configured.failure_runs.values():
             if run.count < FAILURES_MIN or now - run.at > REMEMBERED_S:
                 continue
             if not run.is_outage:
@@ -48,30 +50,30 @@ def find_failing_sinks(bindings: Iterable[Binding], now: float) -> Iterator[Find
                 yield Finding(Cause.SINK_FAILED, run.server.name, level, f"sink {name} gets no answer, so {effect}")
 
 
-def describe_blockade(bindings: Sequence[Binding], listeners: Sequence[str], now: float) -> str:
+def describe_blockade(configured_sinks: Sequence[ConfiguredSink], listeners: Sequence[str], now: float) -> str:
     """Return why sinks let no mail of any listener pass, or an empty string if some can pass.
 
     A load balancer then sends no more mail, so this keeps the probes of the servers going that will end the blockade.
     """
     reasons: dict[str, str] = {}
-    for binding in bindings:
-        if reason := _find_obstacle(binding, now):
-            reasons |= dict.fromkeys(filter(binding.rule.covers_listener, listeners), reason)
+    for configured in configured_sinks:
+        if reason := _find_obstacle(configured, now):
+            reasons |= dict.fromkeys(filter(configured.rule.covers_listener, listeners), reason)
     return "; ".join(dict.fromkeys(reasons.values())) if reasons.keys() == set(listeners) else ""
 
 
-def _find_obstacle(binding: Binding, now: float) -> str:
+def _find_obstacle(configured: ConfiguredSink, now: float) -> str:
     """Return why all mail that a sink is asked about gets a temporary refusal, or an empty string."""
-    sink = binding.sink
-    runs = [run for event, run in binding.failure_runs.items() if event in UNAVOIDABLE]
-    if binding.on_failure != TEMPFAIL or not runs or sink.own_addresses:
+    sink = configured.sink
+    runs = [run for event, run in configured.failure_runs.items() if event in UNAVOIDABLE]
+    if configured.on_failure != TEMPFAIL or not runs or sink.own_addresses:
         return ""
     servers = sink.outside_servers
     are_all_out = bool(servers) and all(server.is_out for server in servers)
     if sink.always_needs_server and are_all_out:
         for server in servers:
             server.keep_probing()
-        return f"sink {binding.name} gets no answer from its server"
-    is_skipped = binding.breaker.failures >= BREAK_AFTER
+        return f"sink {configured.name} gets no answer from its server"
+    is_skipped = configured.breaker.failures >= BREAK_AFTER
     failed_at = max(run.at for run in runs)
-    return f"sink {binding.name} hangs" if is_skipped and now - failed_at < HUNG_S else ""
+    return f"sink {configured.name} hangs" if is_skipped and now - failed_at < HUNG_S else ""

@@ -49,7 +49,7 @@ async def restore_refusals(context: Context) -> None:
 
 
 async def _restore(context: Context) -> None:
-    """Give the observer the refusals by hosts that are noted with waiting deliveries, reading a few pages at most."""
+    """Give the router the refusals by hosts that are noted with waiting deliveries, reading a few pages at most."""
     if not any(context.store.backlog_counts().values()):
         return
     waiting = Selection(states=(DeliveryState.DEFERRED, DeliveryState.QUEUED, DeliveryState.CLAIMED))
@@ -69,7 +69,7 @@ async def _restore(context: Context) -> None:
                 refusal = build_refusal(
                     claim, hop_id, note.reading, note.reply or delivery.wait.reply, context.now(), context.clock()
                 )
-                context.observer.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
+                context.routing.restore_refusal(Hop.parse(hop_id), delivery.class_id, refusal)
 
 
 def find_problems(faults: Sequence[Fault], evidence: Evidence, now: float) -> Iterator[Finding]:

@@ -15,7 +15,7 @@ from router.decision import Hop, HopKind
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.dispatch.dispatcher import Dispatcher
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Key, OperatorDecision, Settlement
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.ownership import FindReceived

@@ -40,7 +40,7 @@ from smtp_edge.core.queue.entry import (
     plan_state,
     utc_now,
 )
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.queue_ids import run_digits
@@ -63,7 +63,7 @@ UNKNOWN = "a backup was restored, and nobody knows whether this was delivered si
 ORDERED = "it was in the queue when the node was started with --hold"
 
 
-class Fate(enum.Enum):
+class RestoreAction(enum.Enum):
     """What is done with a delivery found in a queue that was restored from a backup."""
 
     ENDED = "ended"
@@ -215,7 +215,7 @@ async def _sort(
 
     A node that runs already passes `is_new`, and gets StoreError if a delivery has changed meanwhile.
     """
-    fates: Counter[Fate] = Counter()
+    fates: Counter[RestoreAction] = Counter()
     changed: set[Key] = set()
     after: SearchPosition | None = FIRST
     while after is not None:
@@ -232,7 +232,7 @@ async def _sort(
         if is_new is not None and not all(results):
             raise StoreError("restored mail has changed while it was being sorted")
         after = page.after
-    restored = RestoredMail(fates[Fate.ENDED], fates[Fate.WAITING], fates[Fate.HELD])
+    restored = RestoredMail(fates[RestoreAction.ENDED], fates[RestoreAction.WAITING], fates[RestoreAction.HELD])
     counts = {"ended": restored.ended, "waiting": restored.waiting, "held": restored.held}
     # Event queue.restored: The queue comes from a [backup](backup.md). The counts say how many deliveries had ended
     #   since, were still waiting, or are now held.
@@ -243,7 +243,9 @@ async def _sort(
 # -- pure --------------------------------------------------------------------------------------------------------------
 
 
-def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) -> tuple[Fate, OperatorDecision | None]:
+def decide(
+    claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str
+) -> tuple[RestoreAction, OperatorDecision | None]:
     """Decide whether a delivery from a backup has already ended, is held for the operator, or is sent.
 
     `memos` are other nodes' summaries of this queue as it was before the loss. If `hold` gives a reason, nothing
@@ -254,12 +256,12 @@ def decide(claim: Claim, memos: Sequence[KeptMemo], at: datetime, *, hold: str) 
     if left == ():
         text = ENDED.format(keeper)
         ended = plan_state(claim, DeliveryState.RELAYED, HistoryNote(at, HistoryEvent.ENDED, detail=text))
-        return Fate.ENDED, OperatorDecision(delivery.state, replace(ended, reply=text))
+        return RestoreAction.ENDED, OperatorDecision(delivery.state, replace(ended, reply=text))
     wait = delivery.wait.hold([AFTER_RESTORE]) if hold or left is None else delivery.wait
     was_held = any(item.memo.contains(delivery.queue_id, delivery.recipients) for item in memos)
     if was_held and AFTER_RESTORE not in delivery.wait.holds:
         wait = wait.hold([BY_OPERATOR])
-    fate = Fate.HELD if wait.holds else Fate.WAITING
+    fate = RestoreAction.HELD if wait.holds else RestoreAction.WAITING
     if left is not None and len(left) < len(delivery.recipients):
         count = len(delivery.recipients) - len(left)
         note = HistoryNote(

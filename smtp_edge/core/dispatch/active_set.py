@@ -5,7 +5,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from router.priority import Priority
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.queue.entry import Key
-from smtp_edge.core.queue.fair_share import FairShare, GroupKey, LaneKey, build_lane, find_line, find_sender, find_share
+from smtp_edge.core.queue.fair_share import (
+    FairShare,
+    GroupKey,
+    LaneKey,
+    build_lane,
+    find_sender,
+    find_share,
+    find_subqueue,
+)
 
 UNRECORDED_MAX = 300
 """No transaction of stored mail begins while this many recipients have a message, and the queue does not say so yet.
@@ -75,26 +83,27 @@ class ActiveSet:
         """Whether stored mail must wait until earlier outcomes have been recorded."""
         return self._unrecorded_count >= UNRECORDED_MAX
 
-    def charge_to_line(self, waiting: WaitingDelivery, line: int) -> None:
-        """Count a delivery's place in memory against its line, the group of mail that waits for the same hops.
+    def charge_to_subqueue(self, waiting: WaitingDelivery, subqueue: int) -> None:
+        """Count a delivery's place in memory against its subqueue, the group of mail that waits for the same hops.
 
         Blocked mail then does not use up the share of memory that its sender's other mail needs.
         """
         if self._deliveries.get(waiting.key) is waiting:
             class_id, priority, lane = waiting.lane_key
             self._count(waiting, -1)
-            waiting.lane_key = (class_id, priority, build_lane(line, find_sender(lane)))
+            waiting.lane_key = (class_id, priority, build_lane(subqueue, find_sender(lane)))
             self._count(waiting, 1)
 
     def _count(self, waiting: WaitingDelivery, change: int) -> None:
         """Add `change` to the counts by which places in memory are shared fairly.
 
-        A delivery counts for its sender (lane), for its class and priority, and for any line of blocked mail it is in.
+        A delivery counts for its sender (lane), for its class and priority, and for any subqueue of blocked mail it is
+        in.
         """
         counts = self._retries if waiting.deferred else self._taken
         class_id, priority, lane = waiting.lane_key
         keys: list[GroupKey | LaneKey] = [waiting.lane_key, (class_id, priority)]
-        if find_line(lane):
+        if find_subqueue(lane):
             keys.append((class_id, priority, find_share(lane)))
         for key in keys:
             counts[key] = counts.get(key, 0) + change

@@ -46,13 +46,13 @@ def find_position(waiting: WaitingDelivery, queue: ClassQueue | None, now: float
         reason = f"{waiting.hop_in_doubt(now)} may have it already and is asked first, for {left_s:.0f} s more"
         return QueuePosition("resting", reason, since_s)
     pauses = [f"{hop} for {waiting.back_offs[hop].until - now:.0f} s" for hop in waiting.list_avoided(now)]
-    line = queue.get_line(waiting) if queue is not None and waiting in queue else None
-    if pauses and (line is None or not line.blocked.cause.awaits_turn):
+    subqueue = queue.get_subqueue(waiting) if queue is not None and waiting in queue else None
+    if pauses and (subqueue is None or not subqueue.blocked.cause.awaits_turn):
         return QueuePosition("resting", f"backs off from {', '.join(pauses)}", since_s)
-    if queue is None or line is None:
+    if queue is None or subqueue is None:
         return QueuePosition("resting", "waits until its last result is decided and stored", since_s)
-    blocked = GIVES_WAY if queue.paused else line.blocked
-    before = line.deliveries.index(waiting)
+    blocked = GIVES_WAY if queue.paused else subqueue.blocked
+    before = subqueue.deliveries.index(waiting)
     reason = blocked.reason + (f", {before} before it" if before else "")
     return QueuePosition("waiting", reason, since_s, is_blocked=blocked.lasts)
 
@@ -63,7 +63,7 @@ def find_cause(context: Context, waiting: WaitingDelivery, queue: ClassQueue | N
         return describe_silence(waiting.attempt)
     if queue is None or waiting not in queue:
         return _add_doubt(waiting.cause, waiting.claim.delivery)
-    return _add_doubt(context.find_cause(waiting, queue.get_line(waiting).blocked), waiting.claim.delivery)
+    return _add_doubt(context.find_cause(waiting, queue.get_subqueue(waiting).blocked), waiting.claim.delivery)
 
 
 def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
@@ -76,7 +76,7 @@ def find_stored_cause(context: Context, delivery: QueuedDelivery) -> str:
     question = Question(delivery.class_id, wait.reason, wait.reply, wait.named, delivery.list_domains())
     if not wait.reason and context.configuration.sinks.mesh is not None:  # a sink might name other hosts
         question = Question(delivery.class_id, WaitReason.NO_SLOT, NOT_ASKED.reason, domains=question.domains)
-    return _add_doubt(context.observer.describe_wait(question) or wait.cause, delivery)
+    return _add_doubt(context.routing.describe_wait(question) or wait.cause, delivery)
 
 
 def _describe_last_hop(context: Context, delivery: QueuedDelivery) -> str:
@@ -84,7 +84,7 @@ def _describe_last_hop(context: Context, delivery: QueuedDelivery) -> str:
     failure = describe_failure(delivery.last_hop, delivery.wait.summary)
     if _may_have_arrived(delivery) and delivery.in_doubt_hop == delivery.last_hop:
         failure = write_cause(delivery.last_hop, f"{UNCONFIRMED}: {delivery.wait.summary}")
-    fault = context.observer.describe_wait(Question(delivery.class_id, WaitReason.NO_PATH, "", (delivery.last_hop,)))
+    fault = context.routing.describe_wait(Question(delivery.class_id, WaitReason.NO_PATH, "", (delivery.last_hop,)))
     return f"{fault}{EARLIER}{failure}" if fault and delivery.wait.reply not in fault else failure
 
 

@@ -1,7 +1,7 @@
 """Tells `smtpmesh health` since when the due mail of a class has made no progress. This module does no I/O.
 
-A line in memory knows that itself. The mail of a stalled line goes to disk and comes back in a new line, so the time
-is remembered here meanwhile.
+A subqueue in memory knows that itself. The mail of a stalled subqueue goes to disk and comes back in a new subqueue, so
+the time is remembered here meanwhile.
 """
 
 import math
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from router.waiting import WaitReason
-from smtp_edge.core.dispatch.lines import Line
+from smtp_edge.core.dispatch.subqueues import Subqueue
 from smtp_edge.core.queue.entry import QueuedDelivery
 
 AT_LIMIT = (WaitReason.OVER_RATE, WaitReason.OVER_QUOTA)
@@ -25,21 +25,21 @@ class Standstill(NamedTuple):
 
 
 class Standstills:
-    """The standstills of the lines that were moved to disk, by class id and cause."""
+    """The standstills of the subqueues that were moved to disk, by class id and cause."""
 
     def __init__(self) -> None:
         self._on_disk: dict[str, dict[WaitReason, Standstill]] = {}
 
-    def note_parked(self, class_id: str, line: Line, until: float) -> None:
-        """Remember since when a line of blocked mail has not moved, so `health` can tell while the mail is on disk.
+    def note_parked(self, class_id: str, subqueue: Subqueue, until: float) -> None:
+        """Remember since when a subqueue of blocked mail has not moved, so `health` can tell while the mail is on disk.
 
         The record lapses at `until`. Mail that only waits for a rate or quota is not stuck, and is left out.
         """
-        cause = line.blocked.cause
+        cause = subqueue.blocked.cause
         if cause not in AT_LIMIT:
             by_cause = self._on_disk.setdefault(class_id, {})
-            since = by_cause[cause].since if cause in by_cause else line.progress_at
-            by_cause[cause] = Standstill(since, line.blocked.reason, until)
+            since = by_cause[cause].since if cause in by_cause else subqueue.progress_at
+            by_cause[cause] = Standstill(since, subqueue.blocked.reason, until)
 
     def note_start(self, delivery: QueuedDelivery) -> None:
         """End the standstill for which a delivery was on disk, because its attempt has started."""
@@ -54,8 +54,8 @@ class Standstills:
         }
         self._on_disk = {class_id: by_cause for class_id, by_cause in kept.items() if by_cause}
 
-    def find_longest(self, class_id: str, lines: Iterable[Line]) -> Standstill | None:
-        """Return the longest standstill of a class that has these lines in memory, or None if there is none."""
-        unlimited = [line for line in lines if line.blocked.cause not in AT_LIMIT]
-        in_memory = [Standstill(line.progress_at, line.blocked.reason) for line in unlimited]
+    def find_longest(self, class_id: str, subqueues: Iterable[Subqueue]) -> Standstill | None:
+        """Return the longest standstill of a class that has these subqueues in memory, or None if there is none."""
+        unlimited = [subqueue for subqueue in subqueues if subqueue.blocked.cause not in AT_LIMIT]
+        in_memory = [Standstill(subqueue.progress_at, subqueue.blocked.reason) for subqueue in unlimited]
         return min([*in_memory, *self._on_disk.get(class_id, {}).values()], default=None)

@@ -13,7 +13,7 @@ from router.links.fault_words import describe_hang
 from router.waiting import write_cause
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import HistoryNote
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.statistics.tally import Tally

@@ -125,7 +125,7 @@ class Classifier:
         size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
         groups = self.group_chosen(delivery.wait.chosen_class, delivery.recipients)
         groups = groups or self.group(delivery.recipients, size_bytes, entry.submission, find_author(entry))
-        carried = ANY_WAY if entry.origin.startswith(self._node_id) else delivery.policy
+        carried = ANY_WAY if entry.global_id.startswith(self._node_id) else delivery.policy
         token = delivery.transfer_token
         whole = len(groups) == 1
         parts = tuple(

@@ -57,7 +57,7 @@ def derive(parent: QueueEntry | None, way: Way, draft: Draft, origin: Origin | N
         draft.at + draft.lifetime,
         draft.envelope,
         draft.data,
-        origin=f"{draft.node_id}/{draft.queue_id}",
+        global_id=f"{draft.node_id}/{draft.queue_id}",
         client=draft.client,
         written_by=written_by,
         generation=parent.generation if parent is not None else 0,

@@ -18,14 +18,16 @@ HEADER = b"Content-Type: application/jsonl\r\n\r\n"
 _RECIPIENTS = tuple(Recipient(f"{number}@{DOMAIN}", notify=Notify.NEVER) for number in range(EVENTS_PER_ENTRY))
 
 
-def enclose_events(lines: Sequence[bytes], queue_id: str, origin: str, at: datetime, expires_at: datetime) -> NewEntry:
+def enclose_events(
+    lines: Sequence[bytes], queue_id: str, global_id: str, at: datetime, expires_at: datetime
+) -> NewEntry:
     """Build the entry for at most `EVENTS_PER_ENTRY` events."""
     content = HEADER + b"\r\n".join(lines) + b"\r\n"
     recipients = _RECIPIENTS[: len(lines)]
     envelope = Envelope("", recipients)
     data = MailData(len(content), inline=content, header=HEADER)
-    entry = QueueEntry(queue_id, at, expires_at, envelope, data, origin=origin, client=CLIENT, has_events=True)
-    return NewEntry(entry, (QueuedDelivery(queue_id, 0, EVENTS_CLASS, recipients, transfer_token=f"{origin}/0"),))
+    entry = QueueEntry(queue_id, at, expires_at, envelope, data, global_id=global_id, client=CLIENT, has_events=True)
+    return NewEntry(entry, (QueuedDelivery(queue_id, 0, EVENTS_CLASS, recipients, transfer_token=f"{global_id}/0"),))
 
 
 class _Joined(NamedTuple):
@@ -49,4 +51,4 @@ def join_events(reports: Sequence[NewEntry]) -> Iterator[tuple[NewEntry, int]]:
         groups[-1].lines.extend(lines)
     for entries, lines in groups:
         first = entries[0]
-        yield enclose_events(lines, first.queue_id, first.origin, first.received_at, first.expires_at), len(entries)
+        yield enclose_events(lines, first.queue_id, first.global_id, first.received_at, first.expires_at), len(entries)

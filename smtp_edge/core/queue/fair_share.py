@@ -8,8 +8,8 @@ of switches with shared memory (Choudhury and Hahne, 1998).
 
 Messages that a host has deferred are counted apart, so that they do not take the places of new mail.
 
-Mail that is known to wait in a slow line has the number of that line in the upper bits of its lane. All such lanes of
-one line have a single share together, in which their senders still take turns.
+Mail that is known to wait in a slow subqueue has the number of that subqueue in the upper bits of its lane. All such
+lanes of one subqueue have a single share together, in which their senders still take turns.
 """
 
 import zlib
@@ -28,8 +28,8 @@ Counts = Mapping[GroupKey | LaneKey, int]
 """The number of deliveries in memory for each class and priority, and for each sender within them."""
 
 SENDER_BITS = 32
-LINES_COUNT = 1 << 20
-"""Lines have the numbers from 1 to this one. Two lines with the same number merely share their part of memory."""
+SUBQUEUES_COUNT = 1 << 20
+"""Subqueues have the numbers from 1 to this one. Two with the same number merely share their part of memory."""
 
 
 @lru_cache(maxsize=1024)
@@ -39,23 +39,23 @@ def find_lane(sender: str, user: str = "") -> int:
 
 
 def find_sender(lane: int) -> int:
-    """Return a lane without the number of its line."""
+    """Return a lane without the number of its subqueue."""
     return lane % (1 << SENDER_BITS)
 
 
-def find_line(lane: int) -> int:
-    """Return the number of the line to which a lane belongs, or 0 if it belongs to none."""
+def find_subqueue(lane: int) -> int:
+    """Return the number of the subqueue to which a lane belongs, or 0 if it belongs to none."""
     return lane >> SENDER_BITS
 
 
-def build_lane(line: int, sender: int = 0) -> int:
-    """Return the lane of a sender within a line, by default the line's first lane."""
-    return (line << SENDER_BITS) + sender
+def build_lane(subqueue: int, sender: int = 0) -> int:
+    """Return the lane of a sender within a subqueue, by default the subqueue's first lane."""
+    return (subqueue << SENDER_BITS) + sender
 
 
 def find_share(lane: int) -> int:
-    """Return the number under which a lane's share of memory is counted. That of a whole line is negative."""
-    return -find_line(lane) or lane
+    """Return the number under which a lane's share of memory is counted. That of a whole subqueue is negative."""
+    return -find_subqueue(lane) or lane
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from typing import NamedTuple
 from router.addresses import canonical_address
 from router.decision import PEER
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
-    RecipientsLine,
+    RecipientsDetail,
 )
 
 UNVERIFIED = " (unverified)"
@@ -99,5 +99,5 @@ def _is_exit(hop: str) -> bool:
 
 def _list_refused(notes: Sequence[HistoryNote]) -> set[str]:
     """Return the recipients that the history names as refused in an attempt that others have passed."""
-    lines = (RecipientsLine.read(note.detail) for note in notes if note.event == HistoryEvent.FAILED)
+    lines = (RecipientsDetail.read(note.detail) for note in notes if note.event == HistoryEvent.FAILED)
     return {address for line in lines if line for address in line.addresses}

@@ -38,7 +38,7 @@ from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.core.queue.sql.store import DatabaseStore
-from smtp_edge.core.queue.sql.writing.transfer import count_adoptions, list_transfers
+from smtp_edge.core.queue.sql.writing.adoption import count_adoptions, list_transfers
 from smtp_edge.core.queue.sqlite import shrink
 from smtp_edge.features.copies.cluster import Cluster, Connection, RefusedError, ask, ask_transfers, connect_all
 from smtp_edge.features.copies.kept_queue import (

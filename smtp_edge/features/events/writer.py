@@ -122,7 +122,7 @@ def encode_events(events: Iterable[Event], entry: QueueEntry, at: datetime, mess
     }
     for event in events:
         for given in sources.get(event.recipient, [event.recipient]):
-            yield _encode(event, given, about, entry.origin or entry.queue_id, at)
+            yield _encode(event, given, about, entry.global_id or entry.queue_id, at)
 
 
 def _encode(event: Event, given: str, about: dict[str, str], origin: str, at: datetime) -> bytes:

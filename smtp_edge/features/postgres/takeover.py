@@ -18,8 +18,8 @@ import psycopg
 
 from router.policy import PolicyRefusal
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, KnownRequest, to_us
-from smtp_edge.core.queue.history_lines import (
-    AdoptionLine,
+from smtp_edge.core.queue.history_events import (
+    AdoptionDetail,
     HistoryEvent,
 )
 from smtp_edge.core.queue.sql.schema.connection import Connection
@@ -177,7 +177,7 @@ class TakeOver(Change[TakenOver]):
                 "ids": queue_ids,
                 "at": to_us(self.at),
                 "latest": to_us(self.at + self.pause_max),
-                "from": str(AdoptionLine(self.owner)),
+                "from": str(AdoptionDetail(self.owner)),
                 "owner": self.owner,
                 "heir": self.heir,
             },

@@ -18,7 +18,7 @@ import structlog
 from gossip.durable_file import write_all
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
-from smtp_edge.base.runtime.end_of_turn import end_of_turn
+from smtp_edge.base.runtime.loop_batch import get_loop_batch
 from smtp_edge.base.storage.spool import sync, sync_directory
 from smtp_edge.config.file_lookup import exists
 from smtp_edge.features.senders.ledger import Ledger, Row
@@ -80,7 +80,7 @@ class Journal:
     def append(self, rows: Sequence[Row]) -> None:
         """Write counts at the end of this iteration of the event loop. No message has its reply by then."""
         if not self._unwritten:
-            end_of_turn(asyncio.get_running_loop()).call(self._flush)
+            get_loop_batch(asyncio.get_running_loop()).call(self._flush)
         self._unwritten += rows
 
     def _flush(self) -> None:

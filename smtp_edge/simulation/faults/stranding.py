@@ -59,7 +59,7 @@ class StrandWatch:
         exits = self._find_exits(relay, claim)
         for name in exits:
             recipient = delivery.recipients[0].address
-            key = entry.origin or entry.queue_id, recipient, name
+            key = entry.global_id or entry.queue_id, recipient, name
             since = max(before.get(key, now), self._compute_busy_until(name))
             self._since[key] = since
             if now - since > limit_s + self._compute_overflow_s(delivery.class_id, name, exits):
@@ -92,7 +92,7 @@ class StrandWatch:
         link = self._topology.link
         if delivery.state is DeliveryState.HELD or is_put_off(relay, claim):
             return False
-        position = relay.node.dispatcher.standing(*claim.key)
+        position = relay.node.dispatcher.find_position(*claim.key)
         if position is not None and (position.hop.startswith("host:") or self._hangs(position.hop, relay, claim)):
             return False
         if relay.node.store.may_attempt(delivery.queue_id):

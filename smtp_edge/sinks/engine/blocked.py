@@ -10,7 +10,7 @@ from smtp_edge.sinks.api import Unreachable
 
 
 class MemoryStay(enum.Enum):
-    """For how long blocked mail stays in memory while its line makes no progress."""
+    """For how long blocked mail stays in memory while its subqueue makes no progress."""
 
     SHORT = enum.auto()
     """It is soon moved to disk, so that one dead destination cannot fill the memory that others need."""
@@ -34,7 +34,7 @@ class Pause(enum.Enum):
 class Blocked(Unreachable):
     """The node's own answer that a delivery has no next hop now, with the way in which the delivery waits.
 
-    As with a sink's answer, the delivery goes to disk at once if `retry_in_s` is set. Otherwise it joins a line.
+    As with a sink's answer, the delivery goes to disk at once if `retry_in_s` is set. Otherwise it joins a subqueue.
     """
 
     cause: WaitReason = WaitReason.NO_HOP
@@ -43,9 +43,9 @@ class Blocked(Unreachable):
     closed: tuple[str, ...] = ()
     """The ids of the hops that are closed to this delivery, but not to all mail of its class."""
     awaits: str = ""
-    """A name for what the delivery needs before any hop can help. Such mail has a line of its own."""
+    """A name for what the delivery needs before any hop can help. Such mail has a subqueue of its own."""
     size_class: int = 0
-    """The delivery's size class, if smaller mail may get another answer. Each class has a line of its own."""
+    """The delivery's size class, if smaller mail may get another answer. Each class has a subqueue of its own."""
     stay: MemoryStay = MemoryStay.SHORT
     pause: Pause = Pause.FIRST
     ends_cut_through: bool = False

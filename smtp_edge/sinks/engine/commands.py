@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from smtp_edge.envelope import Client
 from smtp_edge.reply import LOCAL_ERROR, Goodbye, Reply
 from smtp_edge.sinks.api import Become, Command, Disconnect, Sink, Verb
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError, SinkFailure
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkError, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 
 ARGUMENT_MAX = 65536
@@ -56,14 +56,14 @@ def find_fault(verbs: Sequence[Verb]) -> str:
     return ""
 
 
-def check_sole(bindings: Sequence[Binding]) -> None:
+def check_sole(configured_sinks: Sequence[ConfiguredSink]) -> None:
     """Raise SinkError if two configured sinks define the same SMTP command."""
     owners: dict[str, str] = {}
-    for number, binding in enumerate(bindings):
-        if not binding.handles("command"):
+    for number, configured in enumerate(configured_sinks):
+        if not configured.handles("command"):
             continue
-        where = f"sink[{number}] ({binding.name})"
-        for verb in binding.sink.verbs:
+        where = f"sink[{number}] ({configured.name})"
+        for verb in configured.sink.verbs:
             if verb.name in owners:
                 raise SinkError(f"{owners[verb.name]} and {where} both answer {verb.name}; one verb, one sink")
             owners[verb.name] = where
@@ -81,7 +81,7 @@ class Commands:
     def __init__(self, chain: SinkChain, *, peers: bool) -> None:
         self._chain = chain
         self._by_name = {
-            name: (binding, verb) for name, (binding, verb) in chain.verbs.items() if verb.peers_only is peers
+            name: (configured, verb) for name, (configured, verb) in chain.verbs.items() if verb.peers_only is peers
         }
         chain.acquire()
 
@@ -105,19 +105,19 @@ class Commands:
             return False
         if verb.origins is not None and not verb.origins.hold(origin):
             return False
-        binding, _ = self._by_name[verb.name]
-        return binding.rule.select(MessageFacts(client, command=verb.name)) is not None
+        configured, _ = self._by_name[verb.name]
+        return configured.rule.select(MessageFacts(client, command=verb.name)) is not None
 
     async def ask(self, command: Command) -> Reply | Become | None:
         """Pass an SMTP command to the sink that defines it, and return the sink's answer.
 
         The answer is a 451 reply if the sink fails. Raises Goodbye if the sink ends the session.
         """
-        binding, _ = self._by_name[command.verb]
-        if not binding.breaker.permits(asyncio.get_running_loop().time()):
+        configured, _ = self._by_name[command.verb]
+        if not configured.breaker.permits(asyncio.get_running_loop().time()):
             return LOCAL_ERROR
         try:
-            answer = await binding.ask("command", _answer(binding.sink, command), (Reply, Become, Disconnect))
+            answer = await configured.ask("command", _answer(configured.sink, command), (Reply, Become, Disconnect))
         except SinkFailure:
             return LOCAL_ERROR
         if isinstance(answer, Disconnect):

@@ -11,16 +11,16 @@ from dataclasses import dataclass
 
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.sinks.api import EVENTS, Avoid, Route, Unreachable
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.rules import AT_RCPT, COMMAND, HEADER, MessageFacts, RuleError
 
 
 @dataclass(frozen=True, slots=True)
-class BindingStep:
+class SinkStep:
     """One call of a sink that `explain` predicts for a message."""
 
     event: str
-    binding: Binding
+    configured: ConfiguredSink
     recipients: tuple[str, ...]
     """The recipients that the sink sees."""
 
@@ -58,14 +58,14 @@ def parse_facts(text: str) -> MessageFacts:
     return MessageFacts(client, values.get("mail from", ""), recipients, size, headers, values.get(COMMAND, "").upper())
 
 
-def explain(chain: SinkChain, facts: MessageFacts) -> list[BindingStep]:
+def explain(chain: SinkChain, facts: MessageFacts) -> list[SinkStep]:
     """List the sinks that would be called for the message that `facts` describes, assuming that none refuses it."""
     steps = []
     for event in EVENTS:
-        for binding, seen in chain.matching(event, lambda: facts):
-            if event == COMMAND and facts.command not in ("", *(verb.name for verb in binding.sink.verbs)):
+        for configured, seen in chain.matching(event, lambda: facts):
+            if event == COMMAND and facts.command not in ("", *(verb.name for verb in configured.sink.verbs)):
                 continue
-            steps.append(BindingStep(event, binding, tuple(recipient.address for recipient in seen.recipients)))
+            steps.append(SinkStep(event, configured, tuple(recipient.address for recipient in seen.recipients)))
     return steps
 
 

@@ -50,10 +50,10 @@ async def edit_originated(
 
     editing = Editing(Scratch(begin_file), only_conversion=True)
     try:
-        for binding, _ in chain.matching("originate", facts):
+        for configured, _ in chain.matching("originate", facts):
             message = Message(Client(""), envelope, content, fields, editing)
-            await binding.ask("originate", binding.sink.originate(message), ())
-            check_originate(binding, message)
+            await configured.ask("originate", configured.sink.originate(message), ())
+            check_originate(configured, message)
             fields = message.fields
             editing = message.editing or editing
         if content.data.path is None and fields is content.header.fields and editing.body is None:
@@ -70,20 +70,20 @@ async def edit_own(
 
     Raises SinkFailure. A report goes on without the edits of a sink that fails, so only SinkOutage is raised for it.
     """
-    editors = [binding for binding in chain.of("data") if binding.sink.takes_own_mail]
+    editors = [configured for configured in chain.of("data") if configured.sink.takes_own_mail]
     if not (editors or chain.of("originate")):
         return envelope, data
     content = await Content.load(data)
     fields = content.header.fields
-    for binding in editors:
-        recipients = binding.select(_describe(OWN_CLIENT, envelope.with_origin(origin), content, fields))
+    for configured in editors:
+        recipients = configured.select(_describe(OWN_CLIENT, envelope.with_origin(origin), content, fields))
         if recipients is None:
             continue
         message = Message(OWN_CLIENT, narrowed(envelope, recipients).with_origin(origin), content, fields)
         try:
-            await binding.ask("data", binding.sink.data(message), object)
+            await configured.ask("data", configured.sink.data(message), object)
         except SinkFailure as failure:
-            if binding.on_failure == TEMPFAIL and _stops_message(failure, is_report):
+            if configured.on_failure == TEMPFAIL and _stops_message(failure, is_report):
                 raise
             # Event dsn.not_edited: A sink has failed on a bounce or other mail of the node itself.
             log.warning("dsn.not_edited", reason=str(failure))
@@ -94,7 +94,7 @@ async def edit_own(
             envelope = replace(
                 edited, sender="" if is_report else edited.sender, recipients=edited.recipients or envelope.recipients
             )
-            check_own_data(binding, message, is_envelope_taken=envelope == edited)
+            check_own_data(configured, message, is_envelope_taken=envelope == edited)
     try:
         return envelope, await edit_originated(chain, envelope.with_origin(origin), content, fields, None)
     except SinkFailure as failure:

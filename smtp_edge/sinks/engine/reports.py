@@ -12,7 +12,7 @@ import structlog
 
 from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.sinks.api import DeliveryOutcome, LinkOutcome
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 
 log = structlog.get_logger()
@@ -38,19 +38,19 @@ class Reports:
 
     def tell(self, report: Report) -> None:
         """Queue a notification for each sink whose rule selects it, unless `WAITING_MAX` wait for that sink."""
-        for binding in _select(self._chain(), report):
+        for configured in _select(self._chain(), report):
             try:
-                self._open(binding.name).put_nowait(report)
+                self._open(configured.name).put_nowait(report)
             except asyncio.QueueFull:
                 self.dropped += 1
                 if self.dropped % WAITING_MAX == 1:
                     # Event sink.reports_dropped: Notifications for a sink were dropped, because too many wait.
-                    log.warning("sink.reports_dropped", sink=binding.name, count=self.dropped)
+                    log.warning("sink.reports_dropped", sink=configured.name, count=self.dropped)
 
     async def run(self) -> None:
         """Deliver notifications until cancelled, with one task for each sink."""
-        for binding in (*self._chain().of("outcome"), *self._chain().of("link")):
-            self._open(binding.name)
+        for configured in (*self._chain().of("outcome"), *self._chain().of("link")):
+            self._open(configured.name)
         served: set[str] = set()
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -76,23 +76,23 @@ class Reports:
     async def _tell(self, name: str, report: Report) -> None:
         """Notify a sink, unless a reload has removed it or it keeps hanging. A failure is only logged."""
         chain = self._chain()
-        binding = chain.find("link" if isinstance(report, LinkOutcome) else "outcome", name)
-        if binding is None or not binding.breaker.permits(asyncio.get_running_loop().time()):
+        configured = chain.find("link" if isinstance(report, LinkOutcome) else "outcome", name)
+        if configured is None or not configured.breaker.permits(asyncio.get_running_loop().time()):
             return
         chain.acquire()
         try:
             with suppress(SinkFailure):
                 if isinstance(report, LinkOutcome):
-                    await binding.ask("link", binding.sink.link(report), ())
+                    await configured.ask("link", configured.sink.link(report), ())
                 else:
-                    await binding.ask("outcome", binding.sink.outcome(report), ())
+                    await configured.ask("outcome", configured.sink.outcome(report), ())
         finally:
             chain.release()
 
 
-def _select(chain: SinkChain, report: Report) -> list[Binding]:
+def _select(chain: SinkChain, report: Report) -> list[ConfiguredSink]:
     """Return the sinks that handle a notification, and whose rules match it."""
     if isinstance(report, LinkOutcome):
-        return [binding for binding, _ in chain.matching("link", MessageFacts)]
+        return [configured for configured, _ in chain.matching("link", MessageFacts)]
     facts = MessageFacts(None, report.sender, report.recipients)
-    return [binding for binding, _ in chain.matching("outcome", lambda: facts)]
+    return [configured for configured, _ in chain.matching("outcome", lambda: facts)]

@@ -121,7 +121,7 @@ class Term:
 
 
 @dataclass(frozen=True, slots=True)
-class BindingRule:
+class SinkRule:
     """A parsed `rule` setting, which says when a sink is called.
 
     All conditions must be met, so a rule without conditions matches everything.
@@ -173,11 +173,11 @@ class BindingRule:
         return [glob for glob in globs if not any(map(PatternSet(TEXTS, [glob]).matches, names))]
 
 
-ALWAYS = BindingRule()
+ALWAYS = SinkRule()
 """The rule without conditions, which matches every event and every recipient."""
 
 
-def parse_rule(text: str, *, events: Sequence[str]) -> BindingRule:
+def parse_rule(text: str, *, events: Sequence[str]) -> SinkRule:
     """Compile a rule for a sink that handles `events`. Raises RuleError."""
     terms = tuple(_parse_term(part.strip()) for part in text.split(";") if part.strip())
     for term in terms:
@@ -185,7 +185,7 @@ def parse_rule(text: str, *, events: Sequence[str]) -> BindingRule:
             _check_key(term, event)
     recipient_terms = tuple(term for term in terms if term.key == "rcpt to")
     other_terms = tuple(term for term in terms if term.key != "rcpt to")
-    return BindingRule(other_terms, recipient_terms)
+    return SinkRule(other_terms, recipient_terms)
 
 
 def _check_key(term: Term, event: str) -> None:
@@ -250,7 +250,7 @@ def _parse_size_test(texts: Sequence[str]) -> Test:
 class RecipientIndex:
     """Finds with one lookup whether any of many rules can match a recipient."""
 
-    def __init__(self, rules: Iterable[BindingRule]) -> None:
+    def __init__(self, rules: Iterable[SinkRule]) -> None:
         named = [next((term.globs for term in rule.recipients if not term.negated), None) for rule in rules]
         self._everybody = None in named
         self._patterns = PatternSet(ADDRESSES, (glob for globs in named for glob in globs or ()))

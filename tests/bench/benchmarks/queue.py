@@ -139,7 +139,7 @@ def build(number: int, size: int, class_id: str = "") -> NewEntry:
         at + timedelta(days=5),
         Envelope("a@sender.example", (recipient,)),
         MailData(len(body), body, header=HEADER),
-        origin=f"node/{queue_id}",
+        global_id=f"node/{queue_id}",
         received_field=b"Received: from a.example by b.example id x;\r\n\tWed, 25 Nov 2026 11:52:43 +0000\r\n",
         client="192.0.2.1 a.example",
     )

@@ -31,7 +31,7 @@ from smtp_edge.base.runtime import batched_calls, content_threads
 from smtp_edge.base.smtp import views
 from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue import cut_through
-from smtp_edge.core.queue.sql.writing import sets
+from smtp_edge.core.queue.sql.writing import bulk_rows
 from smtp_edge.core.receive.data import writer
 from smtp_edge.core.receive.session import session
 from smtp_edge.core.send.transaction import mail_data
@@ -57,7 +57,7 @@ THRESHOLDS = {
     "hashed chunk": new_body.CHUNK_BYTES,
     "sent chunk": mail_data.CHUNK_BYTES,
     "converted batch": content_threads.BATCH_BYTES,
-    "bulk insert": sets.SMALL_BYTES,
+    "bulk insert": bulk_rows.SMALL_BYTES,
     "two in a batch": batched_calls.BATCH_BYTES_MAX // 2,
     "batch": batched_calls.BATCH_BYTES_MAX,
     "kept in memory": writer.KEPT_BYTES_MAX,

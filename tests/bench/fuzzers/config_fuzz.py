@@ -14,7 +14,7 @@ from tests.bench.lab.fuzzing import Target, main
 EXAMPLE = Path(__file__).resolve().parents[3] / "deploy" / "node.example.toml"
 LEAST = '[node]\nname = "a"\n[[route]]\nvia = ["mx"]\n'
 SINK_PAGES = ("builtin-sinks.md", "checks.md")
-SINK_MODULES = re.findall(r'"([\w.]+):\w+",', (EXAMPLE.parents[1] / "smtp_edge/sinks/engine/bindings.py").read_text())
+SINK_MODULES = re.findall(r'"([\w.]+):\w+",', (EXAMPLE.parents[1] / "smtp_edge/sinks/engine/loading.py").read_text())
 """Read as text, because nothing may be imported before it is instrumented."""
 PRESET = '[[smart_host]]\nname = "a"\nprovider = "ses"\nlimits = ["1,000 recipients/15 minutes", "5/calendar month"]\n'
 
@@ -26,7 +26,7 @@ def one_input(data: bytes) -> None:
     from smtp_edge.config.load import STAND_INS
     from smtp_edge.config.settings import Settings
     from smtp_edge.config.values.section import salvage_section
-    from smtp_edge.sinks.engine.bindings import BUILT_IN
+    from smtp_edge.sinks.engine.loading import BUILT_IN
     from tests.support.parts.settings_errors import check_is_explained
 
     try:
@@ -66,7 +66,7 @@ TARGET = Target(
         "smtp_edge.features.builtin_sinks",
         "router.limits.limit",
     ),
-    modules=("smtp_edge.config.load", "smtp_edge.sinks.engine.bindings", *SINK_MODULES),
+    modules=("smtp_edge.config.load", "smtp_edge.sinks.engine.loading", *SINK_MODULES),
     bytes_max=2000,
     holds="every mistake in a file is a sentence, and none is an exception",
 )

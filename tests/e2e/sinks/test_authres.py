@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.authres.sink import AuthRes
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 from tests.e2e.support import nameservers
 from tests.e2e.support.nameservers import Nameservers
@@ -61,8 +61,8 @@ def sink(servers: Nameservers) -> AuthRes:
     return made
 
 
-async def judge(sink: AuthRes, mail: bytes, sender: str, address: str = "192.0.2.1", **binding: str) -> Outcome:
-    bound = [Binding("authres", sink, timeout_s=20, **binding)]  # type: ignore[arg-type]
+async def judge(sink: AuthRes, mail: bytes, sender: str, address: str = "192.0.2.1", **configured: str) -> Outcome:
+    bound = [ConfiguredSink("authres", sink, timeout_s=20, **configured)]  # type: ignore[arg-type]
     return await ask(bound, mail, sender=sender, client=Client(address, helo="client.test", listener="smtp"))
 
 

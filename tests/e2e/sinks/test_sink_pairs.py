@@ -19,7 +19,7 @@ import pytest
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.setup.sink_conflicts import find_conflicts
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.bindings import BUILT_IN, load_bindings
+from smtp_edge.sinks.engine.loading import BUILT_IN, load_sinks
 from smtp_edge.sinks.testing import CLIENT, ask
 from tests.e2e.support.sink_servers import Application, Filter, NoNames, Scanner, serve
 from tests.repository.pages import BLOCKS
@@ -60,9 +60,11 @@ class Pair:
         self.sections = tuple(SinkSettings(with_=table.pop("with"), **table) for table in tables)
 
     async def send(self, *recipients, sender="sue@example.org", **client):
-        bindings = load_bindings(self.sections)
+        configured_sinks = load_sinks(self.sections)
         client = replace(CLIENT, **client)
-        return await ask(bindings, MAIL, sender=sender, recipients=recipients, client=client, with_expansion=True)
+        return await ask(
+            configured_sinks, MAIL, sender=sender, recipients=recipients, client=client, with_expansion=True
+        )
 
     async def expand(self, recipient, **more):
         outcome = await self.send(recipient, **more)
@@ -73,9 +75,9 @@ class Pair:
         return (await self.send(recipient, **more)).reply.startswith("5")
 
     def has_named_conflict(self):
-        bindings = load_bindings(self.sections)
-        conflicts = find_conflicts(bindings, SimpleNamespace(sink=self.sections, smart_host=(), route=()))
-        return any(all(binding.name in conflict for binding in bindings) for conflict in conflicts)
+        configured_sinks = load_sinks(self.sections)
+        conflicts = find_conflicts(configured_sinks, SimpleNamespace(sink=self.sections, smart_host=(), route=()))
+        return any(all(configured.name in conflict for configured in configured_sinks) for conflict in conflicts)
 
 
 def adds(text):

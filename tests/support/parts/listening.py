@@ -20,8 +20,8 @@ from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.listeners.listener import Listener, MeshListener, SharedListenerOptions
 from smtp_edge.envelope import Client, ReceivedMessage, Recipient
 from smtp_edge.reply import Reply
-from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.testing import FakeNode
 from tests.waiting import LIMIT_S
 
@@ -42,11 +42,11 @@ class SmallMailMemory(ReceiveMemory):
 
 def chain_of(directory: Path, *sections: Mapping[str, Any]) -> SinkChain:
     """Sinks as [[sink]] has them, in a node of their own."""
-    bindings = load_bindings([parse_section(SinkSettings, section) for section in sections])
+    configured_sinks = load_sinks([parse_section(SinkSettings, section) for section in sections])
     node = FakeNode(directory, "ab" * 16, HOSTNAME)
-    for binding in bindings:
-        binding.sink.node = node
-    return SinkChain(bindings)
+    for configured in configured_sinks:
+        configured.sink.node = node
+    return SinkChain(configured_sinks)
 
 
 class Remembering:

@@ -19,7 +19,7 @@ from smtp_edge.features.http.problems import Problem
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.message import read_bounced, read_content
 from smtp_edge.sinks.api import Sink, Verdict
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from tests.support.simulation.on_call import APPLICATIONS_DOMAIN, Site
 
 PASSWORD = "first-password"
@@ -133,7 +133,7 @@ class Applications:
             node.hostname,
             node.settings.queue,
             authenticators={LISTENER.auth: Users()},
-            sinks=SinkChain([Binding("filter", Filter(self))]),
+            sinks=SinkChain([ConfiguredSink("filter", Filter(self))]),
             own_refusals=node.inbound._own_refusals,
         )
         listener = Listener(LISTENER, WillingAcceptor(), shared)

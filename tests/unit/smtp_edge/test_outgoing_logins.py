@@ -19,7 +19,7 @@ from smtp_edge.config.providers import API_PRESETS, PROVIDERS
 from smtp_edge.config.settings import Settings
 from smtp_edge.setup.preflight import find_problems
 from smtp_edge.sinks.api import Tables
-from smtp_edge.sinks.engine.bindings import BUILT_IN
+from smtp_edge.sinks.engine.loading import BUILT_IN
 
 SECRET = re.compile(r"password|secret|auth_file|^url$|^database$")
 """Matches the name of a setting that belongs to a login, or to a server that gets mail."""

@@ -12,7 +12,7 @@ from dataclasses import replace
 from router.addresses import canonical_address
 from smtp_edge.core.dispatch.dsn.text import decode_xtext
 from smtp_edge.core.queue.entry import QueueEntry, RecipientResult
-from smtp_edge.core.queue.history_lines import EXPANSION
+from smtp_edge.core.queue.history_events import EXPANSION
 from smtp_edge.reply import Reply
 
 _UTF8_ESCAPE = re.compile(r"\\x\{(10[0-9A-F]{4}|[0-9A-F]{2,5})\}")

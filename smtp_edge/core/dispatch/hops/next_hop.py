@@ -25,7 +25,7 @@ def find_constraints(waiting: WaitingDelivery, now: float, forbidden: tuple[str,
     receiver's limit on Received fields bounds the number of rounds. The hops in `forbidden` are avoided too.
     """
     claim = waiting.claim
-    if waiting.fresh:
+    if waiting.is_untried:
         return Constraints(claim.entry.trace, avoid=forbidden, forbidden=forbidden)
     wait = claim.delivery.wait
     may_revisit = _may_return(waiting, now) or wait.needs_exit or wait.reason in ABOUT_THE_TRACE

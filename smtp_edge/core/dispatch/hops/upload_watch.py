@@ -34,7 +34,7 @@ class UploadWatch:
         link = self._engine.link(attempt.hop)
         if link is None or target.sink or not self._client.measures_uploads(target):
             return
-        attempt.upload = self._engine.lines.begin(link, attempt.part.entry.data.size_bytes, attempt.began)
+        attempt.upload = self._engine.uploads.begin(link, attempt.part.entry.data.size_bytes, attempt.began)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(REPORT_S, self._report)
 
@@ -44,7 +44,7 @@ class UploadWatch:
         for attempt in attempts:
             is_accepted = attempt.result.kind is ACCEPTED
             if attempt.upload is not None:
-                self._engine.lines.end(attempt.upload, now, is_accepted=is_accepted)
+                self._engine.uploads.end(attempt.upload, now, is_accepted=is_accepted)
             elif is_accepted:
                 unmeasured_bytes += attempt.part.entry.data.size_bytes
         if unmeasured_bytes and (link := self._engine.link(attempts[0].hop)) is not None:
@@ -63,6 +63,6 @@ class UploadWatch:
 
     def _report(self) -> None:
         self._timer = None
-        if self._engine.lines.busy:
+        if self._engine.uploads.busy:
             self._timer = asyncio.get_running_loop().call_later(REPORT_S, self._report)
             self._act(self._engine.note_progress(self._client.measure_uploads(), self._now()))

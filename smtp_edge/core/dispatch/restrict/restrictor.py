@@ -207,7 +207,7 @@ class Restrictor:
         if is_decided or not sinks.advises or claim.delivery.class_id in OWN_CLASSES:
             yield _Part(waiting)
             return
-        forbidden = context.observer.find_forbidden(waiting) if claim.delivery.policy is not ANY_WAY else None
+        forbidden = context.routing.find_forbidden(waiting) if claim.delivery.policy is not ANY_WAY else None
         request = make_request(waiting, find_constraints(waiting, now, forbidden.hops if forbidden else ()), now)
         if len(groups := sinks.split_for_routing(request)) > 1:
             for recipients in groups:

@@ -50,7 +50,7 @@ def find_inherited(context: Context, claim: Claim) -> Binding | None:
         return None
     if wait.bound_by:
         return None if wait.bound_by == context.node_id else wait.binding
-    is_first_node = not claim.entry.trace and claim.entry.origin.startswith(context.node_id)
+    is_first_node = not claim.entry.trace and claim.entry.global_id.startswith(context.node_id)
     return None if is_first_node else wait.binding
 
 
@@ -72,18 +72,18 @@ def _bind_to_named(
     if not hop_ids:
         return Binding((), is_ordered=False, avoided=avoided)
     class_id = waiting.claim.delivery.class_id
-    if waiting.providers and (binding := context.observer.bind_to_providers(class_id, waiting.providers, hop_ids)):
+    if waiting.providers and (binding := context.routing.bind_to_providers(class_id, waiting.providers, hop_ids)):
         return binding
     if any(hop_id.startswith(PEER) for hop_id in hop_ids):
         return _bind_to_route(context, waiting, avoided, inherited, None)
-    return context.observer.bind_to(hop_ids)
+    return context.routing.bind_to(hop_ids)
 
 
 def _bind_to_providers(context: Context, waiting: WaitingDelivery) -> Binding | None:
     """Return the hosts that a delivery's header demands: those that a sink has named in vain, or else the route's."""
     if not waiting.providers:
         return None
-    bind = context.observer.bind_to_providers
+    bind = context.routing.bind_to_providers
     class_id = waiting.claim.delivery.class_id
     named = bind(class_id, waiting.providers, waiting.passed) if waiting.passed else None
     return named or bind(class_id, waiting.providers)
@@ -104,7 +104,7 @@ def _bind_to_route(
     if binding is not None:
         exits = _leave_out(binding.exits, avoided)
         return replace(binding, exits=exits, avoided=() if exits else avoided)
-    exits = inherited.exits if inherited is not None else tuple(map(BoundExit, context.observer.list_hosts(class_id)))
+    exits = inherited.exits if inherited is not None else tuple(map(BoundExit, context.routing.list_hosts(class_id)))
     if not exits and inherited is None:  # it has no route
         return None
     # Fallback hosts come after the MX hosts, whatever they cost.

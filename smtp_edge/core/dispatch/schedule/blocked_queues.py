@@ -109,4 +109,4 @@ def thin_out(queues: list[ClassQueue], rng: random.Random) -> list[ClassQueue]:
 
 
 def _is_woken(queue: ClassQueue) -> bool:
-    return bool(queue.lines) and all(line.blocked.is_woken for line in queue.lines.values())
+    return bool(queue.subqueues) and all(subqueue.blocked.is_woken for subqueue in queue.subqueues.values())

@@ -19,7 +19,7 @@ class Send:
 
     hop_id: str
     count: int = 1
-    """For how many fresh deliveries that have visited the same nodes the choice is valid."""
+    """For how many untried deliveries that have visited the same nodes the choice is valid."""
     hint: RoutingHint | None = None
     """The hint of the router's `Pick`, or None if somebody else has named the hop."""
 

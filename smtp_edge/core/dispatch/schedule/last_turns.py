@@ -54,8 +54,15 @@ class LastTurns:
             return None
         queues = self._queues.of_class(waiting.queue_key.class_id)
         last_hop = waiting.claim.delivery.last_hop
-        lines = (line for queue in queues for line in queue.lines.values() if line.need.may_use(last_hop))
-        paced = (other for line in lines if line.blocked.cause is WaitReason.OVER_RATE for other in line.deliveries)
+        subqueues = (
+            subqueue for queue in queues for subqueue in queue.subqueues.values() if subqueue.need.may_use(last_hop)
+        )
+        paced = (
+            other
+            for subqueue in subqueues
+            if subqueue.blocked.cause is WaitReason.OVER_RATE
+            for other in subqueue.deliveries
+        )
         if not any(not other.is_deferred_again and _name_sender(other) == sender for other in paced):
             return None
         return replace(Blocked.by(NoHop(Obstacle.OVER_RATE)), awaits=f"the other mail of {sender}")

@@ -34,7 +34,7 @@ def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreac
     awaits_other_exits = wait.objections and not (must_stay or is_of_recipient)
     if awaits_other_exits:
         return None
-    match repeat := context.observer.decide_retry(hop, claim.delivery.class_id, refusal):
+    match repeat := context.routing.decide_retry(hop, claim.delivery.class_id, refusal):
         case RetryDecision.SEND:
             return None
         case RetryDecision.WAIT if is_of_recipient and _has_unasked_exit(context, waiting):
@@ -54,4 +54,4 @@ def spare_repeat(context: Context, waiting: WaitingDelivery, hop: Hop) -> Unreac
 
 def _has_unasked_exit(context: Context, waiting: WaitingDelivery) -> bool:
     """Return True if a working exit has not refused a delivery, so that another refusal would send it there."""
-    return not context.observer.list_open_exits(waiting).issubset(waiting.claim.delivery.wait.refusers)
+    return not context.routing.list_open_exits(waiting).issubset(waiting.claim.delivery.wait.refusers)

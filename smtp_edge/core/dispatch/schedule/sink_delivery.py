@@ -23,13 +23,13 @@ from router.decision import OutcomeKind
 from router.reading import About, Reading, Stage
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.core.queue.entry import Claim
-from smtp_edge.core.queue.history_lines import EXPANSION
+from smtp_edge.core.queue.history_events import EXPANSION
 from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Quarantine
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure, SinkOutage, SinkTimeout
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkFailure, SinkOutage, SinkTimeout
 from smtp_edge.sinks.engine.delivery_answers import Answer, spread
 from smtp_edge.sinks.engine.originated import answering
 from smtp_edge.sinks.engine.rules import MessageFacts
@@ -56,11 +56,11 @@ async def deliver(
     """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost."""
     chain.acquire()
     try:
-        binding = chain.find("deliver", name)
-        if binding is None:
+        configured = chain.find("deliver", name)
+        if configured is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"{name}: {ABSENT}")
         with answering(claim.entry.generation):
-            return await _deliver(binding, claim, now)
+            return await _deliver(configured, claim, now)
     finally:
         chain.release()
 
@@ -73,19 +73,19 @@ async def depart(chain: SinkChain, envelope: Envelope, failures: int = 0) -> Env
     """
     chain.acquire()
     try:
-        for binding in chain.departures:
-            if matching := binding.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):
-                answer = await binding.ask("depart", binding.sink.depart(narrowed(envelope, matching)), Envelope)
-                envelope = envelope if answer is None else _readdress(binding, envelope, matching, answer)
+        for configured in chain.departures:
+            if matching := configured.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):
+                answer = await configured.ask("depart", configured.sink.depart(narrowed(envelope, matching)), Envelope)
+                envelope = envelope if answer is None else _readdress(configured, envelope, matching, answer)
     except SinkFailure as failure:  # nothing was sent, so the next hop is neither in doubt nor to blame
-        result = _failed(binding, envelope.recipients, failures, failure)
+        result = _failed(configured, envelope.recipients, failures, failure)
         return replace(result, kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
     finally:
         chain.release()
     return envelope
 
 
-def _readdress(binding: Binding, envelope: Envelope, seen: Sequence[Recipient], answer: Envelope) -> Envelope:
+def _readdress(configured: ConfiguredSink, envelope: Envelope, seen: Sequence[Recipient], answer: Envelope) -> Envelope:
     """Return an envelope with the addresses that a sink has put in place of those it has seen. Raises SinkFailure."""
     try:
         sender = answer.sender if envelope.sender else ""  # a bounce with a sender could cause another bounce
@@ -94,38 +94,40 @@ def _readdress(binding: Binding, envelope: Envelope, seen: Sequence[Recipient], 
         changed = {sender, *(item.address for item in new.values())} - known
         is_ascii = all([parse_mailbox(address).isascii() for address in changed])  # noqa: C419  (each is checked)
     except ValueError as error:
-        log.error("sink.wrong_answer", sink=binding.name, event_name="depart", reason=str(error))
-        raise SinkFailure(f"sink {binding.name} answered nonsense") from error
+        log.error("sink.wrong_answer", sink=configured.name, event_name="depart", reason=str(error))
+        raise SinkFailure(f"sink {configured.name} answered nonsense") from error
     recipients = tuple(new.get(item, item) for item in envelope.recipients)
     return replace(envelope, sender=sender, recipients=recipients, smtputf8=envelope.smtputf8 or not is_ascii)
 
 
-async def _deliver(binding: Binding, claim: Claim, now: Callable[[], float]) -> AttemptResult:
+async def _deliver(configured: ConfiguredSink, claim: Claim, now: Callable[[], float]) -> AttemptResult:
     """Call a sink for those recipients of a delivery that its rule selects."""
     began = now()
     delivery = _describe(claim, await Content.load(claim.entry.data))
-    recipients = _select(binding, delivery)
+    recipients = _select(configured, delivery)
     answers: dict[Recipient, Answer] = dict.fromkeys(claim.delivery.recipients, LEFT_OUT)
     if recipients:
         envelope = narrowed(delivery.envelope, recipients)
         seen = delivery if envelope is delivery.envelope else replace(delivery, envelope=envelope)
         try:
-            answer = await binding.ask("deliver", binding.sink.deliver(seen), (Reply, Sequence))
-            answers.update(_spread(binding, recipients, answer))
+            answer = await configured.ask("deliver", configured.sink.deliver(seen), (Reply, Sequence))
+            answers.update(_spread(configured, recipients, answer))
         except SinkFailure as failure:
-            return _failed(binding, claim.delivery.recipients, claim.delivery.wait.sink_failures, failure)
+            return _failed(configured, claim.delivery.recipients, claim.delivery.wait.sink_failures, failure)
     for recipient, answered in answers.items():
         if isinstance(answered, Reply) and answered.detail:
             # Event sink.detail: A sink has more to say about a delivery than its sender is told, such as a program's
             #   standard error.
             log.info(
                 "sink.detail",
-                sink=binding.name,
+                sink=configured.name,
                 queue_id=delivery.queue_id,
                 to=recipient.address,
                 reason=answered.detail,
             )
-    return _sum_up(binding, [(recipient, answers[recipient]) for recipient in claim.delivery.recipients], now() - began)
+    return _sum_up(
+        configured, [(recipient, answers[recipient]) for recipient in claim.delivery.recipients], now() - began
+    )
 
 
 def _describe(claim: Claim, content: Content) -> Delivery:
@@ -134,7 +136,7 @@ def _describe(claim: Claim, content: Content) -> Delivery:
     delivery = claim.delivery
     return Delivery(
         entry.queue_id,
-        entry.origin or entry.queue_id,
+        entry.global_id or entry.queue_id,
         narrowed(entry.envelope, delivery.recipients).with_origin(entry.written_by),
         entry.received_at,
         delivery.attempts,
@@ -145,30 +147,32 @@ def _describe(claim: Claim, content: Content) -> Delivery:
     )
 
 
-def _select(binding: Binding, delivery: Delivery) -> tuple[Recipient, ...]:
+def _select(configured: ConfiguredSink, delivery: Delivery) -> tuple[Recipient, ...]:
     """Return the recipients that the rule of a sink lets it see."""
     envelope = delivery.envelope
     facts = MessageFacts(None, envelope.sender, envelope.recipients, delivery.size_bytes, delivery.headers.all)
-    return binding.rule.select(facts) or ()
+    return configured.rule.select(facts) or ()
 
 
 def _spread(
-    binding: Binding, recipients: Sequence[Recipient], answer: Reply | Sequence[object] | None
+    configured: ConfiguredSink, recipients: Sequence[Recipient], answer: Reply | Sequence[object] | None
 ) -> dict[Recipient, Answer]:
     """Convert a sink's answer into one answer for each recipient. Raises SinkFailure if it is invalid."""
     try:
         return spread(recipients, answer)
     except ValueError as error:
-        log.error("sink.wrong_answer", sink=binding.name, event_name="deliver", reason=str(error))
-        raise SinkFailure(f"sink {binding.name} answered nonsense") from error
+        log.error("sink.wrong_answer", sink=configured.name, event_name="deliver", reason=str(error))
+        raise SinkFailure(f"sink {configured.name} answered nonsense") from error
 
 
-def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, failure: SinkFailure) -> AttemptResult:
+def _failed(
+    configured: ConfiguredSink, recipients: Sequence[Recipient], failures: int, failure: SinkFailure
+) -> AttemptResult:
     """Return the result that defers a delivery after its sink has failed, or holds it if that happened too often."""
     if isinstance(failure, SinkOutage):
         reply = Reply(451, str(failure), "4.3.0")
         return AttemptResult(
-            OutcomeKind.MESSAGE_REFUSED, reply=reply, reason=reply.text, remote=binding.name, own_reply=True
+            OutcomeKind.MESSAGE_REFUSED, reply=reply, reason=reply.text, remote=configured.name, own_reply=True
         )
     count = failures + 1
     timed_out = isinstance(failure, SinkTimeout)
@@ -178,7 +182,7 @@ def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, fa
         OutcomeKind.IN_DOUBT if timed_out else OutcomeKind.MESSAGE_REFUSED,
         reply=Reply(451, reason, "4.3.0"),
         reason=reason,
-        remote=binding.name,
+        remote=configured.name,
         own_reply=True,
         sink_failed=True,
         held=tuple((recipient, reason) for recipient in recipients) if last else (),
@@ -186,7 +190,7 @@ def _failed(binding: Binding, recipients: Sequence[Recipient], failures: int, fa
     )
 
 
-def _sum_up(binding: Binding, answers: Sequence[tuple[Recipient, Answer]], took_s: float) -> AttemptResult:
+def _sum_up(configured: ConfiguredSink, answers: Sequence[tuple[Recipient, Answer]], took_s: float) -> AttemptResult:
     """Combine the answers for all recipients into the result of the attempt.
 
     The answers come from a `deliver` sink. Each is a reply, or an order to hold the recipient in quarantine.
@@ -205,7 +209,7 @@ def _sum_up(binding: Binding, answers: Sequence[tuple[Recipient, Answer]], took_
         reply=reply,
         reason=reason,
         latency_s=took_s,
-        remote=binding.name,
+        remote=configured.name,
         delivered=True,
         held=held,
         detail=next(filter(None, (_get_detail(answer) for _, answer in answers)), ""),

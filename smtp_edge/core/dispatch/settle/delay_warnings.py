@@ -30,7 +30,7 @@ def may_warn(context: Context, waiting: WaitingDelivery, cause: WaitReason | Rea
     (class_id,) = group(configuration.classifier, configuration.sinks, envelope, data, Submission(""), is_report=True)
     if class_id == EXPANSION or class_id.startswith(UNROUTABLE):
         return True
-    return context.observer.can_send_delay_notice(class_id, waiting, is_at_limit=_is_limit(cause))
+    return context.routing.can_send_delay_notice(class_id, waiting, is_at_limit=_is_limit(cause))
 
 
 def _is_limit(cause: WaitReason | Reading | None) -> bool:

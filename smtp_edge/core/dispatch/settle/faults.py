@@ -16,7 +16,7 @@ from router.waiting import WaitReason
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.core.dispatch.waiting_delivery import Attempt, WaitingDelivery
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Settlement, plan_state
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.retry_schedule import RetryPolicy

@@ -30,7 +30,7 @@ from smtp_edge.core.queue.entry import (
     RecipientResult,
     Settlement,
 )
-from smtp_edge.core.queue.history_lines import EXPANSION
+from smtp_edge.core.queue.history_events import EXPANSION
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import Wait
 

@@ -25,21 +25,21 @@ class RoutedExits(Exits):
     """False if the delivery has to return to the store before another exit is tried."""
 
     def has_alternative(self, about: About) -> bool:
-        return self.may_move and self.context.observer.has_alternative(self.attempt.waiting, self.attempt.hop, about)
+        return self.may_move and self.context.routing.has_alternative(self.attempt.waiting, self.attempt.hop, about)
 
     def has_alternative_despite(self, objections: tuple[Objection, ...]) -> bool:
         supposed = copy.copy(self.attempt.waiting)
         supposed.record_objections(objections, self.context.clock())
-        return self.may_move and self.context.observer.has_alternative(supposed, self.attempt.hop)
+        return self.may_move and self.context.routing.has_alternative(supposed, self.attempt.hop)
 
     def list_costs(self) -> dict[str, float]:
-        return self.context.observer.list_costs(self.attempt.waiting)
+        return self.context.routing.list_costs(self.attempt.waiting)
 
     def list_working(self) -> set[str]:
-        return self.context.observer.list_open_exits(self.attempt.waiting)
+        return self.context.routing.list_open_exits(self.attempt.waiting)
 
     def try_spend_failover_budget(self) -> bool:
-        return self.context.observer.try_spend_failover_budget(self.attempt.waiting, self.attempt.hop)
+        return self.context.routing.try_spend_failover_budget(self.attempt.waiting, self.attempt.hop)
 
 
 def describe_refused(context: Context, attempt: Attempt, *, observed: bool = False) -> RefusedMessage:
@@ -101,7 +101,7 @@ def is_singled_out(context: Context, attempt: Attempt) -> bool:
     if _defers_many(context, attempt):
         return False
     was_singled_out = delivery.wait.refusal is not None and delivery.wait.refusal.is_singled_out
-    if was_singled_out or context.observer.find_accepted_at(attempt.hop) > waiting.accepted_at:
+    if was_singled_out or context.routing.find_accepted_at(attempt.hop) > waiting.accepted_at:
         return True
     return attempt.hop.kind is MX and context.store.backlog_counts().get(delivery.class_id, 0) < LONG_STREAK_MIN
 
@@ -124,7 +124,7 @@ def _defers_many(context: Context, attempt: Attempt) -> bool:
         return False
     waiting = attempt.waiting
     since_arrival = replace(attempt.refusal, first_refused_at=min(waiting.accepted_at, context.now()))
-    evidence = context.observer.gather_evidence(attempt.hop, waiting.claim.delivery.class_id, since_arrival)
+    evidence = context.routing.gather_evidence(attempt.hop, waiting.claim.delivery.class_id, since_arrival)
     note = waiting.claim.delivery.wait.refusal
     deferred_many = note is not None and note.is_deferred_by_host and note.reading.defers_recipient
     return evidence.defers_many or (deferred_many and not evidence.accepted_from_sender)
@@ -139,4 +139,4 @@ def _weigh(context: Context, attempt: Attempt, reading: Reading) -> ExitEvidence
         since = note.since if note is not None and hop.id in note.refused_by else None
         return ExitEvidence(age_s=(context.clock() - since).total_seconds() if since is not None else 0.0)
     refusal = attempt.refusal or build_refusal(claim, hop.id, reading, "", context.now(), context.clock())
-    return context.observer.gather_evidence(hop, claim.delivery.class_id, replace(refusal, reading=reading))
+    return context.routing.gather_evidence(hop, claim.delivery.class_id, replace(refusal, reading=reading))

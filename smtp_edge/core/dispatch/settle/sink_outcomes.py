@@ -14,7 +14,7 @@ def describe_settlement(waiting: WaitingDelivery, settlement: Settlement) -> lis
     entry = waiting.claim.entry
     recipients = settlement.recipients or waiting.claim.delivery.recipients
     fates = settlement.fates or (RecipientOutcome(settlement.state, settlement.reply, recipients),)
-    common = settlement.queue_id, entry.origin, entry.envelope.sender, settlement.hop
+    common = settlement.queue_id, entry.global_id, entry.envelope.sender, settlement.hop
     origin = entry.written_by
     return [DeliveryOutcome(*common, fate.state.value, fate.reply, fate.recipients, origin=origin) for fate in fates]
 
@@ -30,7 +30,7 @@ def describe_unsettled(attempt: Attempt, *, goes_on: bool) -> list[DeliveryOutco
         state = DeliveryState.RELAYED if reply is not None and reply.positive else DeliveryState.DEFERRED
         words = str(reply or last_refusal or result.reason or "no reply")
         groups.setdefault((state, words), []).append(recipient)
-    common = entry.queue_id, entry.origin, entry.envelope.sender, attempt.hop.id
+    common = entry.queue_id, entry.global_id, entry.envelope.sender, attempt.hop.id
     return [
         DeliveryOutcome(*common, state.value, words, tuple(group), goes_on, entry.written_by)
         for (state, words), group in groups.items()

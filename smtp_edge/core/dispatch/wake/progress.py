@@ -25,7 +25,7 @@ from router.priority import Priority
 from router.reading import About
 from router.waiting import Obstacle, WaitReason
 from smtp_edge.core.queue.entry import Key, QueuedDelivery
-from smtp_edge.core.queue.fair_share import LINES_COUNT, build_lane
+from smtp_edge.core.queue.fair_share import SUBQUEUES_COUNT, build_lane
 from smtp_edge.core.queue.wait import Wait
 from smtp_edge.core.queue.waking import Lane, LaneStep, LaneTurn
 from smtp_edge.sinks.engine.blocked import Blocked
@@ -41,7 +41,7 @@ CLOSED_FIRST_S = 10.0
 """The first pause between two grants while mail finds its way closed. It doubles each time."""
 REPEAT_WITHIN_S = 2 * WAKE_AFTER_S
 """After this time the router has seen a fault for long enough to wake the mail when it ends."""
-LANES_END = build_lane(LINES_COUNT + 1)
+LANES_END = build_lane(SUBQUEUES_COUNT + 1)
 START: Key = ("", 0)
 CLOSED = frozenset(
     {Obstacle.NO_PATH, Obstacle.SET_ASIDE, Obstacle.SUSPENDED, Obstacle.OVER_QUOTA, Obstacle.NAMED_HOP_DOWN}

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from router.value import replace
 from router.waiting import WaitReason
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
-from smtp_edge.core.queue.history_lines import HistoryEvent, RecipientsLine
+from smtp_edge.core.queue.history_events import HistoryEvent, RecipientsDetail
 from smtp_edge.core.queue.wait import OwnReply, Wait
 from smtp_edge.envelope import Recipient
 
@@ -28,7 +28,7 @@ ENDINGS = {
 """The events of the lines that name recipients who have ended, each with their state."""
 
 
-class Fate(NamedTuple):
+class RecipientStatus(NamedTuple):
     """Some recipients who have the same state and the same last reply."""
 
     delivery: QueuedDelivery
@@ -39,16 +39,16 @@ class Fate(NamedTuple):
     """True if further recipients have bounced alike, whom an earlier release has not named."""
 
 
-def list_fates(history: MessageHistory) -> list[Fate]:
+def list_fates(history: MessageHistory) -> list[RecipientStatus]:
     """Return the fates of a message's recipients: those of its deliveries, and then those that have ended apart."""
     ended = list(_list_ended(history))
     apart = {recipient.address for fate in ended for recipient in fate.delivery.recipients}
-    fates: list[Fate] = []
+    fates: list[RecipientStatus] = []
     for delivery in history.deliveries:
         if apart and delivery.state.final:  # it keeps all recipients of its last attempt
             delivery = replace(delivery, recipients=tuple(it for it in delivery.recipients if it.address not in apart))
         if delivery.recipients:
-            fates += map(Fate, divide_by_reply(_recall_replies(delivery, history.notes)))
+            fates += map(RecipientStatus, divide_by_reply(_recall_replies(delivery, history.notes)))
     return fates + ended
 
 
@@ -79,14 +79,14 @@ def _recall_replies(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Q
     attempts = (note.at for note in reversed(notes) if note.event in (HistoryEvent.ATTEMPT, HistoryEvent.RELAYED))
     last_at = next(attempts, None)
     deferrals = (note for note in notes if note.at == last_at and note.event == HistoryEvent.DEFERRED)
-    lines = filter(None, (RecipientsLine.read(note.detail) for note in deferrals))
+    lines = filter(None, (RecipientsDetail.read(note.detail) for note in deferrals))
     own_replies = tuple(OwnReply(line.reply, line.addresses) for line in lines if line.copy == delivery.copy)
     return replace(delivery, wait=replace(delivery.wait, own_replies=own_replies)) if own_replies[1:] else delivery
 
 
-def _list_ended(history: MessageHistory) -> Iterator[Fate]:
+def _list_ended(history: MessageHistory) -> Iterator[RecipientStatus]:
     """Yield a fate for each hop and reply with which lines of history have ended some recipients."""
-    groups: dict[tuple[HistoryEvent, str, str], tuple[HistoryNote, list[RecipientsLine]]] = {}
+    groups: dict[tuple[HistoryEvent, str, str], tuple[HistoryNote, list[RecipientsDetail]]] = {}
     for note in history.notes:
         if note.event in ENDINGS and (line := read_recipients(note)):
             groups.setdefault((note.event, note.hop, line.reply), (note, []))[1].append(line)
@@ -105,20 +105,22 @@ def _list_ended(history: MessageHistory) -> Iterator[Fate]:
             last_hop=hop,
             wait=Wait(WaitReason.ANSWERED, reply),
         )
-        yield Fate(delivery, note, event == HistoryEvent.FAILED and any(line.unnamed_count for line in lines))
+        yield RecipientStatus(
+            delivery, note, event == HistoryEvent.FAILED and any(line.unnamed_count for line in lines)
+        )
 
 
-def read_recipients(note: HistoryNote) -> RecipientsLine | None:
+def read_recipients(note: HistoryNote) -> RecipientsDetail | None:
     """Return the recipients that a line of history names, with their reply, or None if it names none."""
     if note.event == HistoryEvent.TAKEN:
-        return RecipientsLine(0, tuple(note.taken), 0, note.reply)
-    return RecipientsLine.read(note.detail)
+        return RecipientsDetail(0, tuple(note.taken), 0, note.reply)
+    return RecipientsDetail.read(note.detail)
 
 
-def list_divided_attempts(notes: Sequence[HistoryNote]) -> dict[tuple[datetime, str], list[RecipientsLine]]:
+def list_divided_attempts(notes: Sequence[HistoryNote]) -> dict[tuple[datetime, str], list[RecipientsDetail]]:
     """Return the lines of each attempt whose recipients have got different replies, by its time and hop."""
-    attempts: dict[tuple[datetime, str], list[RecipientsLine]] = {}
+    attempts: dict[tuple[datetime, str], list[RecipientsDetail]] = {}
     for note in notes:
-        if line := RecipientsLine.read(note.detail):
+        if line := RecipientsDetail.read(note.detail):
             attempts.setdefault((note.at, note.hop), []).append(line)
     return attempts

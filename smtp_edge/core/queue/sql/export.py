@@ -18,12 +18,12 @@ from router.waiting import WaitReason
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.base.storage.spool import sync_directory
 from smtp_edge.core.queue.entry import HistoryNote
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.queue_ids import RUN_BITS
 from smtp_edge.core.queue.sql.store import STEP_COUNT_MAX, DatabaseStore
-from smtp_edge.core.queue.sql.writing.transfer import count_adoptions, split_pages
+from smtp_edge.core.queue.sql.writing.adoption import count_adoptions, split_pages
 from smtp_edge.core.queue.wait_text import GONE
 
 HEAD_CHARACTERS_MAX = 1000

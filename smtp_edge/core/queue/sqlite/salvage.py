@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 
 from smtp_edge.base.storage.spool import SPOOL
 from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery, QueueEntry
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.sql.schema.rows import (
@@ -234,7 +234,7 @@ class Salvage:
         for class_id, members in groups.items():
             copy += 1
             wait = Wait(holds=(Hold(Holder.RESTORE, words=HELD_REASON),)) if whole else Wait(reply=NO_DATA)
-            token = f"{entry.origin}/salvaged{copy}"
+            token = f"{entry.global_id}/salvaged{copy}"
             delivery = QueuedDelivery(entry.queue_id, copy, class_id, tuple(members), wait=wait, transfer_token=token)
             self._insert("delivery", build_delivery_row(entry, delivery, HELD if whole else CORRUPT, 1, ""))
         if whole:

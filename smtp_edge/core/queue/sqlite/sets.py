@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from smtp_edge.core.queue.sql.schema.rows import CLAIMED, Row, build_end_test, to_json
+from smtp_edge.core.queue.sql.writing.bulk_rows import END_COLUMNS, SET_END, Done, EndSet, add_puts, count_outcomes
 from smtp_edge.core.queue.sql.writing.group_commit import Job
 from smtp_edge.core.queue.sql.writing.insert import INSERT_NOTE, NewRows, insert_all
-from smtp_edge.core.queue.sql.writing.sets import END_COLUMNS, SET_END, Done, EndSet, add_puts, count_outcomes
 
 COUNT_MIN = 2
 """The fewest outcomes in a batch for which bulk statements are faster than recording them one by one."""

@@ -25,7 +25,7 @@ from smtp_edge.base.monitoring.counters import OTHER
 from smtp_edge.base.monitoring.histogram import BUCKETS, Histogram
 from smtp_edge.core.queue.cut_through import CutThroughResult
 from smtp_edge.core.queue.entry import Claim, DeliveryState, QueueEntry, RecipientOutcome, Settlement
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later

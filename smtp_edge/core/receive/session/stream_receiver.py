@@ -14,7 +14,7 @@ import structlog
 
 from router.policy import Submission
 from smtp_edge.base.monitoring.logs import record_writer
-from smtp_edge.base.runtime.end_of_turn import end_of_turn
+from smtp_edge.base.runtime.loop_batch import get_loop_batch
 from smtp_edge.base.smtp.dot_stuffing import is_stuffed
 from smtp_edge.base.smtp.line_ends import has_bare
 from smtp_edge.base.smtp.peer_stream import DECLINED, FrameFault, build_numbered, parse_frame, split_frames
@@ -87,7 +87,7 @@ class StreamReceiver:
             log.warning("mesh.bad_stream", peer=self._client.peer_id, reason=str(fault))
             raise Goodbye(NO_FRAME) from None
         del self._unread[:size]
-        parsed = list(map(parse_frame, frames))  # each step for all frames: see `runtime.end_of_turn`
+        parsed = list(map(parse_frame, frames))  # each step for all frames: see `runtime.loop_batch`
         for message in list(map(self._build_message, parsed)):
             number = self._count
             self._count += 1
@@ -145,7 +145,7 @@ class StreamReceiver:
     def _reply(self, number: int, reply: Reply) -> None:
         """Queue the reply to a frame. All replies of this turn of the event loop are written together."""
         if not self._replies:
-            end_of_turn(self._loop).call(self._flush, first=True)
+            get_loop_batch(self._loop).call(self._flush, first=True)
         self._replies.append(build_numbered(number, reply))
 
     def _flush(self) -> None:

@@ -15,7 +15,7 @@ from operator import call
 from typing import Any, cast
 
 from smtp_edge.base.replies.parsing import build_reply
-from smtp_edge.base.runtime.end_of_turn import end_of_turn
+from smtp_edge.base.runtime.loop_batch import get_loop_batch
 from smtp_edge.core.send.connection.tcp_state import TcpState, read_tcp_state
 from smtp_edge.reply import TEXT_MAX, Reply
 
@@ -52,7 +52,7 @@ class ReplyStream(asyncio.Protocol):
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
         self._loop = asyncio.get_running_loop()
-        self._end_of_turn = end_of_turn(self._loop)
+        self._loop_batch = get_loop_batch(self._loop)
         self.text_max = TEXT_MAX
         """Most characters that are kept of a reply."""
         self._buffer = b""
@@ -205,7 +205,7 @@ class ReplyStream(asyncio.Protocol):
         if self.lost is not None or self._transport.is_closing():
             raise ConnectionLost(self.lost or "connection closed")
         if not self._soon:
-            self._end_of_turn.call(self.flush, first=self.writes_first)
+            self._loop_batch.call(self.flush, first=self.writes_first)
         self._soon.append(data)
         if may_send is not None:
             self._may_send.append(may_send)

@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection
 import msgspec
 
 from router.decision import Hop, HopKind
-from smtp_edge.base.runtime.end_of_turn import end_of_turn
+from smtp_edge.base.runtime.loop_batch import get_loop_batch
 from smtp_edge.core.send.attempt import AttemptHandle, DeliveryJob, DeliveryTarget, OnResult
 from smtp_edge.core.send.connection.connector import SmtpConnection
 from smtp_edge.core.send.connection.pool import ConnectionPool, suits
@@ -106,7 +106,7 @@ class Pipelines:
         """Start waiting attempts at the end of this event loop iteration, because a connection may be ready."""
         if self.backlogs and not self._serving_soon:
             self._serving_soon = True
-            end_of_turn(asyncio.get_running_loop()).call(self._serve)
+            get_loop_batch(asyncio.get_running_loop()).call(self._serve)
 
     def pause(self, hop: Hop) -> None:
         """Send no envelopes early to a hop for `PAUSE_S`, because it has mishandled one."""

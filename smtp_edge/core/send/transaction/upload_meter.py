@@ -1,4 +1,4 @@
-"""Measures the progress of mail data on a connection, for the router's lines (`router.links.line`)."""
+"""Measures the progress of mail data on a connection, for the router's lines (`router.links.bandwidth`)."""
 
 import math
 

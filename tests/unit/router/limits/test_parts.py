@@ -59,7 +59,7 @@ def test_an_api_that_reads_the_header_waits_for_room_for_the_whole_message():
 )
 def test_a_turn_costs_what_it_takes_of_the_rate(limits, recipients_max, part, turns):
     limiter = build_limiter(*limits, recipients_max=recipients_max)
-    assert (limiter.count_recipients(Demand(600)), limiter.count_turns(600)) == (part, turns)
+    assert (limiter.count_recipients(Demand(600)), limiter.count_cost(600)) == (part, turns)
 
 
 def test_recipients_whom_the_host_leaves_out_cost_nothing():

@@ -24,10 +24,10 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry, Settlement
-from smtp_edge.core.queue.history_lines import AdoptionLine, ExpansionLine, NoticeLine, RecipientsLine
+from smtp_edge.core.queue.history_events import AdoptionDetail, ExpansionDetail, NoticeDetail, RecipientsDetail
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
-from smtp_edge.core.queue.sql.writing.transfer import decode_data
+from smtp_edge.core.queue.sql.writing.adoption import decode_data
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
 from smtp_edge.core.queue.ways import Way
 from smtp_edge.core.send.attempt import AttemptResult
@@ -85,8 +85,8 @@ def arrive(served: Served, *addresses: str, before: NewEntry | None = None, clie
     """Store a client's message, or the transfer of `before`, and settle it with `end` if that is given."""
     now = datetime.now(UTC)
     new = build_new(addresses=addresses, queue_id=IDS.new(now), received_at=now)
-    origin = before.entry.origin if before else f"{served.view.identity.node_id}/{new.entry.queue_id}"
-    new = replace(new, entry=replace(new.entry, origin=origin, trace=(PEER,) if before else ()))
+    origin = before.entry.global_id if before else f"{served.view.identity.node_id}/{new.entry.queue_id}"
+    new = replace(new, entry=replace(new.entry, global_id=origin, trace=(PEER,) if before else ()))
     new = replace(new, entry=replace(new.entry, client=client or new.entry.client))
     (claim,) = served.run(served.view.store.put(new)).claims
     if end:
@@ -190,7 +190,7 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
     two.b.run(
         two.b.view.store.adopt(
             [(copy, decode_data(copy))],
-            HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a"))),
+            HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a"))),
             way=Way.TAKEOVER,
         )
     )
@@ -215,7 +215,7 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
 def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_owner(two: TwoNodes) -> None:
     now = datetime.now(UTC)
     new = build_new(addresses=("ann@x.test", "bob@x.test"), queue_id=IDS.new(now), received_at=now)
-    new = replace(new, entry=replace(new.entry, origin=f"{two.a.view.identity.node_id}/{new.entry.queue_id}"))
+    new = replace(new, entry=replace(new.entry, global_id=f"{two.a.view.identity.node_id}/{new.entry.queue_id}"))
     (claim,) = two.a.run(two.a.view.store.put(new)).claims
     notes = (HistoryNote(now, "relayed", "host:up", "250 ok"),)
     end = build_end(claim, state=DeliveryState.DEFERRED, hop="host:up", reply="452 full", notes=notes)
@@ -225,7 +225,7 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
     two.b.run(
         two.b.view.store.adopt(
             [(copy, decode_data(copy))],
-            HistoryNote(later, "adopted", detail=str(AdoptionLine("relay-a"))),
+            HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a"))),
             way=Way.TAKEOVER,
         )
     )
@@ -244,12 +244,12 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
 def test_mail_to_an_alias_has_the_fate_of_its_targets_at_any_relay(two: TwoNodes, wanted: dict[str, Any]) -> None:
     now, node_id = datetime.now(UTC), two.a.view.identity.node_id
     alias = build_new(EXPANSION, addresses=("sales@x.test",), queue_id=IDS.new(now), received_at=now)
-    alias = replace(alias, entry=replace(alias.entry, origin=f"{node_id}/{alias.entry.queue_id}", trace=()))
+    alias = replace(alias, entry=replace(alias.entry, global_id=f"{node_id}/{alias.entry.queue_id}", trace=()))
     (claim,) = two.a.run(two.a.view.store.put(alias)).claims
     client = f"expansion of {alias.entry.queue_id}"
     targets = arrive(two.a, "ann@y.test", client=client, hop=f"peer:{PEER}", reply="250 Ok; backlog default=0")
     arrive(two.b, "ann@y.test", before=targets, state=DeliveryState.FAILED, hop="host:up", reply="550 no", notes=())
-    note = HistoryNote(now, "expanded", detail=str(ExpansionLine("by aliases", 1, (targets.entry.queue_id,))))
+    note = HistoryNote(now, "expanded", detail=str(ExpansionDetail("by aliases", 1, (targets.entry.queue_id,))))
     two.a.run(two.a.view.store.settle([build_end(claim, hop="", reply="expanded to 1 recipients", notes=(note,))]))
     (message,) = find_mail(two, pb.MailFilter(**wanted), with_events=True).messages
     assert (message.id, message.status, message.mixed) == (alias.entry.queue_id, "bounced", False)
@@ -266,10 +266,10 @@ def test_mail_to_an_alias_has_the_fate_of_its_targets_at_any_relay(two: TwoNodes
 def test_a_page_may_end_between_a_message_and_the_targets_of_its_alias(two: TwoNodes) -> None:
     now, node_id = datetime.now(UTC), two.a.view.identity.node_id
     new = build_new("default", addresses=("bob@x.test",), queue_id=IDS.new(now), received_at=now)
-    new = replace(new, entry=replace(new.entry, origin=f"{node_id}/{new.entry.queue_id}", trace=()))
+    new = replace(new, entry=replace(new.entry, global_id=f"{node_id}/{new.entry.queue_id}", trace=()))
     (claim,) = two.a.run(two.a.view.store.put(new)).claims
     targets = arrive(two.a, "ann@y.test", client=f"expansion of {new.entry.queue_id}", hop="host:up", reply="250 ok")
-    note = HistoryNote(now, "expanded", detail=str(ExpansionLine("by aliases", 1, (targets.entry.queue_id,))))
+    note = HistoryNote(now, "expanded", detail=str(ExpansionDetail("by aliases", 1, (targets.entry.queue_id,))))
     notes = (note, HistoryNote(now, "relayed", "host:up", "250 ok"))
     two.a.run(two.a.view.store.settle([build_end(claim, hop="host:up", reply="250 ok", notes=notes)]))
     first_page = find_mail(two, pb.MailFilter(exits=["up"]), limit=1)
@@ -293,9 +293,9 @@ def test_a_timeline_explains_partial_results_and_bounces(served: Served) -> None
     at = datetime.now(UTC)
     notes = (
         HistoryNote(at, "relayed", "host:up", "250 ok", "accepted up[192.0.2.1]:25 0.017s ; bob@x.test: 550 unknown"),
-        HistoryNote(at, "failed", "host:up", detail=str(RecipientsLine(0, ("bob@x.test",), 0, "550 unknown"))),
-        HistoryNote(at, "bounced", detail=str(NoticeLine("10bURay217nnSOgz", ("failed",)))),
-        HistoryNote(at, "bounced", detail=str(NoticeLine("10bURay218nnSOgz", ("delayed",)))),
+        HistoryNote(at, "failed", "host:up", detail=str(RecipientsDetail(0, ("bob@x.test",), 0, "550 unknown"))),
+        HistoryNote(at, "bounced", detail=str(NoticeDetail("10bURay217nnSOgz", ("failed",)))),
+        HistoryNote(at, "bounced", detail=str(NoticeDetail("10bURay218nnSOgz", ("delayed",)))),
     )
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 ok", notes=notes)
     (message,) = find_mail(TwoNodes(served, served), pb.MailFilter(words=["bob@x.test"]), with_events=True).messages
@@ -342,7 +342,7 @@ def test_find_shows_the_status_of_each_recipient(served: Served) -> None:
             at,
             "failed",
             "host:up",
-            detail=str(RecipientsLine(0, ("bob@x.test",), 0, "550 unknown", "about recipient: unknown")),
+            detail=str(RecipientsDetail(0, ("bob@x.test",), 0, "550 unknown", "about recipient: unknown")),
         ),
     )
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 ok", notes=notes)

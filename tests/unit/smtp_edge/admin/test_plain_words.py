@@ -3,12 +3,12 @@
 from smtp_edge.admin.wording import reword_found, reword_routing
 from smtp_edge.cli.watch.routing import show_routes
 from smtp_edge.cli.watch.what_if import show_what_if
-from smtp_edge.core.queue.history_lines import AttemptLine
+from smtp_edge.core.queue.history_events import AttemptDetail
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 def test_a_refusal_in_unknown_words_is_described():
-    detail = str(AttemptLine("message-refused", "a:25"))
+    detail = str(AttemptDetail("message-refused", "a:25"))
     message = pb.FoundMessage(
         timeline=[pb.MailEvent(event="attempt", reading="about unknown: code 451", detail=detail)]
     )

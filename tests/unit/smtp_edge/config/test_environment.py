@@ -8,7 +8,7 @@ import pytest
 from smtp_edge.config.files.environment import expand_environment
 from smtp_edge.config.load import ConfigurationError, load_configuration
 from smtp_edge.config.settings import SinkSettings
-from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.loading import load_sinks
 
 
 def test_names_and_addresses_come_from_the_environment() -> None:
@@ -42,8 +42,8 @@ def test_every_value_is_expanded_once(tmp_path: Path, given: dict[str, Any], exp
 
 def test_a_sink_gets_numbers_and_truth_values_from_text() -> None:
     settings = {"tables": ["static:a@b.example"], "recursive": "false"}
-    (binding,) = load_bindings([SinkSettings(use="rewrite", with_=settings)])
-    assert binding.sink._recursive is False
+    (configured,) = load_sinks([SinkSettings(use="rewrite", with_=settings)])
+    assert configured.sink._recursive is False
 
 
 def test_a_variable_that_is_not_set_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

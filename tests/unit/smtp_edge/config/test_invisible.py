@@ -13,7 +13,7 @@ from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.config.settings import ListenerSettings, SinkSettings
 from smtp_edge.config.text_files import drop_invisible
 from smtp_edge.config.values.section import SectionError, parse_section
-from smtp_edge.sinks.engine.bindings import load_bindings
+from smtp_edge.sinks.engine.loading import load_sinks
 
 SEED = 68
 WITHOUT_WIDTH = "\ufeff\u200b\u200c\u200d\u200e\u202c\u2060\xad\u2028\ufe0f\x1a\x7f"
@@ -91,6 +91,6 @@ def test_lists_in_the_configuration() -> None:
         parse_section(ListenerSettings, {"relay_domains": ["a.test", "b.\u200btest"]})
     checks = SinkSettings(use="header_checks", rule="ehlo=a.te\xadst", with_={"remove": ["X-A\u200b"]})
     command = SinkSettings(use="exec", with_={"command": ["/bin/true", "a\u200bb"]})
-    first, second = (vars(binding.sink) for binding in load_bindings([checks, command]))
+    first, second = (vars(configured.sink) for configured in load_sinks([checks, command]))
     assert (first["_removed"], second["_command"]) == ({"x-a"}, ("/bin/true", "a\u200bb"))
     assert first["setting_warnings"] == ("its rule has an invisible character (U+00AD); type it again",)

@@ -79,7 +79,7 @@ async def test_a_reload_that_only_adds_a_provider_changes_what_is_signed(tmp_pat
     before = replace(settings, node=NodeSettings(name="a", hostname="a.test", data_dir=tmp_path), smart_host=())
     node = Node(before, build_world())
     mail = b"From: sue@example.org\r\nDate: x\r\n\r\n"
-    assert b"date:" in (await ask(node.sinks.bindings[0].sink, mail)).content
+    assert b"date:" in (await ask(node.sinks.configured_sinks[0].sink, mail)).content
     async with AsyncExitStack() as undo:
         sinks = await node._prepare_sinks(settings, undo)
-        assert b"date:" not in (await ask(sinks.bindings[0].sink, mail)).content
+        assert b"date:" not in (await ask(sinks.configured_sinks[0].sink, mail)).content

@@ -80,11 +80,11 @@ def test_greylisted_mail_moves_with_its_time_and_its_attempts(mesh: Mesh) -> Non
     mesh.load("a", rate_mps=5, until=4)
     mesh.run(6)
     relay = mesh.relays["a"]
-    before = {claim.entry.origin: claim.delivery for claim in relay.unfinished()}
+    before = {claim.entry.global_id: claim.delivery for claim in relay.unfinished()}
     assert {delivery.state for delivery in before.values()} == {DeliveryState.DEFERRED}
     mesh.drain("a")
     assert mesh.run_until(lambda: relay.backlog() == 0, 5)
-    after = {claim.entry.origin: claim.delivery for name in "bc" for claim in mesh.relays[name].unfinished()}
+    after = {claim.entry.global_id: claim.delivery for name in "bc" for claim in mesh.relays[name].unfinished()}
     assert set(after) == set(before)
     for origin, delivery in after.items():
         was = before[origin]

@@ -3,12 +3,13 @@
 from typing import Any
 
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 
 
-def bound(*sinks: Sink, **more: Any) -> list[Binding]:
+def bound(*sinks: Sink, **more: Any) -> list[ConfiguredSink]:
     return [
-        Binding(f"{type(sink).__name__}{number}", sink, priority=number, **more) for number, sink in enumerate(sinks)
+        ConfiguredSink(f"{type(sink).__name__}{number}", sink, priority=number, **more)
+        for number, sink in enumerate(sinks)
     ]
 
 

@@ -17,8 +17,8 @@ from smtp_edge.config.settings import SinkSettings, SmartHostSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.bindings import check_exits, load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
+from smtp_edge.sinks.engine.loading import check_exits, load_sinks
 from smtp_edge.sinks.testing import ask, deliver, running
 from tests.support.parts.listening import HOSTNAME, QUEUE, RawClient, chain_of, open_listener
 
@@ -31,7 +31,7 @@ MESSAGE = MAIL + b"."
 
 def load(name, settings=None, **keys):
     use = name if ":" in name else f"{__name__}:{name}"
-    return load_bindings([parse_section(SinkSettings, {"use": use, "name": "h", "with": settings or {}, **keys})])
+    return load_sinks([parse_section(SinkSettings, {"use": use, "name": "h", "with": settings or {}, **keys})])
 
 
 @asynccontextmanager
@@ -204,12 +204,12 @@ async def test_mailbox_keeps_a_copy_for_the_recipients_of_its_rule(tmp_path):
 
 
 async def test_mailbox_delivers_stored_mail_and_is_not_asked_in_the_session(tmp_path):
-    bindings = load("aiosmtpd.handlers:Mailbox", {"mail_dir": str(tmp_path / "box"), "final_delivery": True})
-    check_exits(bindings, [SmartHostSettings(name="box", sink="h")])
+    configured_sinks = load("aiosmtpd.handlers:Mailbox", {"mail_dir": str(tmp_path / "box"), "final_delivery": True})
+    check_exits(configured_sinks, [SmartHostSettings(name="box", sink="h")])
     assert not (tmp_path / "box").exists(), "checking the configuration creates nothing"
-    assert (await ask(bindings, MAIL)).reply == ""
-    async with running(bindings[0].sink, tmp_path):
-        assert await deliver(bindings[0].sink, MAIL, sender="") == ("250 2.0.0 OK",)
+    assert (await ask(configured_sinks, MAIL)).reply == ""
+    async with running(configured_sinks[0].sink, tmp_path):
+        assert await deliver(configured_sinks[0].sink, MAIL, sender="") == ("250 2.0.0 OK",)
     (message,) = mailbox.Maildir(tmp_path / "box")
     assert (message["X-MailFrom"], message["X-RcptTo"]) == ("<>", "recipient@example.org")
 
@@ -289,7 +289,7 @@ class NewSender(Sink):
 
 
 async def test_a_hook_that_keeps_the_sender_does_not_undo_the_change_of_another_sink():
-    outcome = await ask([Binding("first", NewSender(), priority=1), *load("Rewrites")], MAIL)
+    outcome = await ask([ConfiguredSink("first", NewSender(), priority=1), *load("Rewrites")], MAIL)
     assert outcome.sender == "new@example.net"
 
 

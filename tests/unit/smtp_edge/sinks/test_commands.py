@@ -15,10 +15,10 @@ from smtp_edge.core.receive.session.session import HTTP_VERBS
 from smtp_edge.envelope import Client
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Command, Message, Sink, Verb, Verdict
-from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain, SinkError
 from smtp_edge.sinks.engine.commands import BUILT_IN_KEYWORDS, BUILT_IN_VERBS
 from smtp_edge.sinks.engine.explain import explain, parse_facts
+from smtp_edge.sinks.engine.loading import load_sinks
 from tests.support.parts.listening import (
     HOSTNAME,
     QUEUE,
@@ -72,7 +72,7 @@ def section(use: str = "Answers", *verbs: dict[str, object], **more: object) -> 
 
 
 def load(*sections: dict[str, object]) -> SinkChain:
-    return SinkChain(load_bindings([parse_section(SinkSettings, item) for item in sections]))
+    return SinkChain(load_sinks([parse_section(SinkSettings, item) for item in sections]))
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_explain_names_the_sink_that_answers_a_command() -> None:
     chain = load(section("Answers", {"name": "XTWO"}), section(rule="command=xone,xthree; client=10.0.0.0/8"))
 
     def who(message: str) -> list[int]:
-        return [chain.bindings.index(step.binding) for step in explain(chain, parse_facts(message))]
+        return [chain.configured_sinks.index(step.configured) for step in explain(chain, parse_facts(message))]
 
     assert who("command=XTWO") == [0]
     assert who("command=xone; client=10.1.1.1") == [1]
@@ -152,7 +152,7 @@ async def test_a_session_keeps_the_sinks_whose_commands_it_knows(tmp_path: Path)
     chain = chain_of(tmp_path, section("Answers", {"name": "XONE"}, {"name": "XPEER", "peers_only": True}))
     identity = build_identity(authority := Authority.create("test", at=datetime.now(UTC)), "self")
     peer = build_identity(authority, "peer").client_context()
-    sink = chain.bindings[0].sink
+    sink = chain.configured_sinks[0].sink
     assert isinstance(sink, Answers)
     shared = SharedListenerOptions(HOSTNAME, QUEUE, sinks=chain)
     async with open_listener(tmp_path, shared) as door, open_peer_listener(tmp_path, identity, chain) as mesh:

@@ -13,7 +13,7 @@ from router.settings import RouterSettings
 from router.terms import Terms
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import NextHop, RankedHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkFailure
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import route
@@ -48,7 +48,7 @@ def build_router() -> MeshRouter:
 
 async def test_weights_share_mail_out_and_a_hop_without_weight_is_the_last_resort() -> None:
     hops = (NextHop("host:spare", 0), NextHop("host:a", 3), NextHop("host:b", 1))
-    chain = SinkChain([Binding("one", Fixed(Route(hops, weighted=True)))], rng=random.Random(7))
+    chain = SinkChain([ConfiguredSink("one", Fixed(Route(hops, weighted=True)))], rng=random.Random(7))
     routes = [(await chain.route(REQUEST)).answer for _ in range(4000)]
     orders = Counter(tuple(hop.hop[5:] for hop in found.hops) for found in routes if isinstance(found, Route))
     assert set(orders) == {("a", "b", "spare"), ("b", "a", "spare")}
@@ -57,7 +57,7 @@ async def test_weights_share_mail_out_and_a_hop_without_weight_is_the_last_resor
 
 async def test_without_weighted_the_order_is_the_sinks_own() -> None:
     answer = Route((NextHop("host:b", 1), NextHop("host:a", 100)))
-    assert (await SinkChain([Binding("one", Fixed(answer))]).route(REQUEST)).answer == answer
+    assert (await SinkChain([ConfiguredSink("one", Fixed(answer))]).route(REQUEST)).answer == answer
 
 
 @pytest.mark.parametrize("weight", [-1.0, float("inf"), float("nan")])
@@ -82,7 +82,7 @@ class Dearest(Sink):
 async def test_a_sink_sees_the_routers_graph_and_cannot_change_it() -> None:
     router = build_router()
     cheating, honest = (
-        SinkChain([Binding("mine", sink), Binding("mesh", router)], rank=router.rank)
+        SinkChain([ConfiguredSink("mine", sink), ConfiguredSink("mesh", router)], rank=router.rank)
         for sink in (Dearest(cheats=True), Dearest())
     )
     assert isinstance((await cheating.route(REQUEST)).answer, Unreachable)
@@ -99,7 +99,9 @@ async def test_the_kit_gives_a_sink_a_read_only_graph_as_a_node_does() -> None:
 
 async def test_a_sink_sees_the_routers_own_ranking() -> None:
     router, sink = build_router(), Fixed(None)
-    await SinkChain([Binding("own", sink, priority=1), Binding("mesh", router)], rank=router.rank).route(REQUEST)
+    await SinkChain([ConfiguredSink("own", sink, priority=1), ConfiguredSink("mesh", router)], rank=router.rank).route(
+        REQUEST
+    )
     (ranking,) = sink.seen
     assert ranking[0].hop == (await router.route(REQUEST)).hops[0].hop
     found = {hop.hop: (hop.free, hop.tags, hop.cost) for hop in ranking}
@@ -111,8 +113,10 @@ async def test_a_sink_sees_the_routers_own_ranking() -> None:
 
 
 async def test_rules_of_route_sinks_know_the_user_and_the_size() -> None:
-    own = Binding("own", Fixed(Route((NextHop("host:own"),))), parse_rule("auth=sue; size=>4K", events=("route",)), 1)
-    chain = SinkChain([own, Binding("all", Fixed(Route((NextHop("host:all"),))), priority=2)])
+    own = ConfiguredSink(
+        "own", Fixed(Route((NextHop("host:own"),))), parse_rule("auth=sue; size=>4K", events=("route",)), 1
+    )
+    chain = SinkChain([own, ConfiguredSink("all", Fixed(Route((NextHop("host:all"),))), priority=2)])
     found = [
         (await chain.route(request)).answer for request in (REQUEST, RouteRequest("Q", "", (), "default", 9000, (), 0))
     ]

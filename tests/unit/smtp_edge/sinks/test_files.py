@@ -16,8 +16,8 @@ from smtp_edge.config.files.code_files import find_code_file
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.simulation import Mesh
-from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkChain, SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.engine.unknown_hops import describe_unknown_hop
 from smtp_edge.testing.cluster_file import read_cluster_file
 
@@ -56,8 +56,8 @@ def run(folder, *words):
 def test_the_file_is_found_beside_the_configuration_and_nothing_is_written(folder, rest):
     (folder / "node.toml").write_text(f'node.name = "mx1"\n{rest}')
     (folder / "own.py").write_text(TO_C, "utf-8-sig", newline="\r\n")
-    (binding,) = load_bindings(load_configuration(folder / "node.toml", files=False)[0].sink)
-    assert (binding.name, binding.handles("route")) == ("Own", True)
+    (configured,) = load_sinks(load_configuration(folder / "node.toml", files=False)[0].sink)
+    assert (configured.name, configured.handles("route")) == ("Own", True)
     assert not (folder / "__pycache__").exists()
 
 
@@ -111,13 +111,13 @@ def test_check_config_names_a_mistake_in_one_line(folder, create, text, settings
 async def test_a_sink_that_cannot_begin_is_refused_with_its_line(folder, method, statement, text):
     (folder / "own.py").write_text(f"{TO_C}    {method}(self):\n        {statement}")
     with pytest.raises(SinkError, match=f"own.py, line 6: {text}$"):
-        await SinkChain(load_bindings([SinkSettings(use=f"{folder}/own.py:Own")])).start()
+        await SinkChain(load_sinks([SinkSettings(use=f"{folder}/own.py:Own")])).start()
 
 
 def test_an_installed_module_that_exits_is_refused(folder, monkeypatch):
     monkeypatch.syspath_prepend(folder)
     with pytest.raises(SinkError, match="it ends the program"):
-        load_bindings([SinkSettings(use="beside:Own")])
+        load_sinks([SinkSettings(use="beside:Own")])
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import structlog
 
 from smtp_edge.envelope import Envelope
 from smtp_edge.sinks.api import Expansion, Message, Recipient, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.originated import edit_own
 from tests.unit.smtp_edge.core.dispatch.fakes import BODY, Bench, Ordered, message
 from tests.unit.smtp_edge.sinks.mail_data import inline
@@ -54,7 +54,7 @@ class Editor(Sink):
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("place", IGNORED)
 async def test_an_edit_without_effect_is_logged_once(tmp_path: Path, place: str, edit: str) -> None:
-    chain = SinkChain([Binding("editor", Editor(edit, place)), Binding("route", Ordered("host:a"))])
+    chain = SinkChain([ConfiguredSink("editor", Editor(edit, place)), ConfiguredSink("route", Ordered("host:a"))])
     with structlog.testing.capture_logs() as lines:
         if place.startswith("expand"):
             async with Bench(tmp_path, Sink()) as bench:

@@ -60,9 +60,9 @@ def test_try_shows_what_becomes_of_a_message(greeting: Path) -> None:
 
 
 def test_explain_shows_who_is_asked_in_order(greeting: Path) -> None:
-    binding = '[[sink]]\nuse = "greeting:Greeting"\nrule = "rcpt to=*@example.org"\npriority = {}\ntimeout = "20s"\n'
+    configured = '[[sink]]\nuse = "greeting:Greeting"\nrule = "rcpt to=*@example.org"\npriority = {}\ntimeout = "20s"\n'
     node = '[node]\nname = "a"\ndata_dir = "data"\n[[route]]\ndomains = ["*"]\nvia = ["mx"]\n'
-    (greeting / "node.toml").write_text(node + binding.format(20) + binding.format(10).replace("org", "com"))
+    (greeting / "node.toml").write_text(node + configured.format(20) + configured.format(10).replace("org", "com"))
     said = run("sinks", "explain", "mail from=x@y; rcpt to=ann@example.org,bob@example.com", "--config", "node.toml")
     rows = [line.split() for line in said.splitlines()[2:]]
     assert [row[:3] + row[-1:] for row in rows] == [

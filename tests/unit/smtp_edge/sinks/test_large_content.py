@@ -16,7 +16,7 @@ from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX, MailDataOptions, 
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
 from smtp_edge.features.builtin_sinks.dkim import DKIM
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.new_body import CHUNK_BYTES
 from smtp_edge.sinks.testing import ask
@@ -36,7 +36,7 @@ class Signer:
     def __init__(self, folder: Path) -> None:
         key = rsa.generate_private_key(65537, 1024)
         self.record, self.spool = record_of(key), Spool(folder / "queue")
-        self._chain = SinkChain([Binding("dkim", DKIM("example.org", "mesh", str(write(folder, key))))])
+        self._chain = SinkChain([ConfiguredSink("dkim", DKIM("example.org", "mesh", str(write(folder, key))))])
 
     async def receive(self, mail: bytes, *, in_file: bool) -> MailData:
         options = MailDataOptions(50 * MIB, 0, kept_bytes_max=0 if in_file else KEPT_BYTES_MAX)

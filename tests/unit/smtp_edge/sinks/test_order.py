@@ -1,4 +1,4 @@
-"""Which sinks run, in which order and for whom: 1,000 random sets of bindings against a naive reading of the rules."""
+"""Which sinks run, in which order and for whom: 1,000 random sets of sinks against a naive reading of the rules."""
 
 import fnmatch
 import random
@@ -8,7 +8,7 @@ import pytest
 
 from smtp_edge.envelope import Client, Recipient
 from smtp_edge.sinks.api import Message, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 
 ADDRESSES = [f"{name}@{domain}" for name in ("ann", "bob", "Eve") for domain in ("a.test", "b.test", "sub.a.test")]
@@ -83,8 +83,8 @@ def test_random_bindings_run_in_the_order_of_a_simple_model() -> None:
         rules = [draw_rule(rng) for _ in range(rng.randint(0, 6))]
         priorities = [rng.choice([0, 5, 5, 9]) for _ in rules]
         texts = ["; ".join(f"{k}{'!' * n}={','.join(v)}" for k, n, v in rule) for rule in rules]
-        bindings = [
-            Binding(str(number), Noted(), parse_rule(text, events=["data"]), priority)
+        configured_sinks = [
+            ConfiguredSink(str(number), Noted(), parse_rule(text, events=["data"]), priority)
             for number, (text, priority) in enumerate(zip(texts, priorities, strict=True))
         ]
         case = Case(
@@ -94,7 +94,7 @@ def test_random_bindings_run_in_the_order_of_a_simple_model() -> None:
             rng.choice([50, 500, 5000]),
             rng.choice(["in", "out"]),
         )
-        found = [(b.name, facts.recipients) for b, facts in SinkChain(bindings).matching("data", case.facts)]
+        found = [(b.name, facts.recipients) for b, facts in SinkChain(configured_sinks).matching("data", case.facts)]
         order = sorted(range(len(rules)), key=lambda number: priorities[number])
         assert found == [
             (str(number), wanted) for number in order if (wanted := naive(rules[number], case)) is not None

@@ -12,7 +12,7 @@ from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.features.builtin_sinks.maildir.sink import Maildir
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Reject, Sink
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 from smtp_edge.sinks.testing import ask
 from tests.support.servers.postfix import Postfix, missing
 
@@ -48,8 +48,8 @@ class IsOut(SeesAll):
 
 
 async def check(address, *sinks):
-    bindings = [Binding(type(sink).__name__, sink) for sink in sinks]
-    return int((await ask(bindings, b"\r\n", recipients=[address])).reply[:3] or 250)
+    configured_sinks = [ConfiguredSink(type(sink).__name__, sink) for sink in sinks]
+    return int((await ask(configured_sinks, b"\r\n", recipients=[address])).reply[:3] or 250)
 
 
 def build_forwarders(folder):

@@ -17,7 +17,7 @@ from smtp_edge.base.storage.errors import StoreFull
 from smtp_edge.base.storage.spool import Spool
 from smtp_edge.envelope import BodyType, Client, Envelope, ReceivedMessage, Recipient
 from smtp_edge.sinks.api import Message, Reject, Sink, TempFail, Verdict
-from smtp_edge.sinks.engine.chain import ACCEPT, Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ACCEPT, ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.message.new_body import MEMORY_BYTES_MAX, NewBody, read_stuffed
 from smtp_edge.sinks.message.protection import ProtectedError, Signed
@@ -169,11 +169,11 @@ async def test_a_sink_that_fails_or_refuses_has_changed_nothing(
         return None
 
     reads = Reads()
-    bindings = [
-        Binding("edits", Edits(edit), priority=1, timeout_s=2.0, on_failure=ACCEPT),
-        Binding("reads", reads, priority=2),
+    configured_sinks = [
+        ConfiguredSink("edits", Edits(edit), priority=1, timeout_s=2.0, on_failure=ACCEPT),
+        ConfiguredSink("reads", reads, priority=2),
     ]
-    outcome = await ask(bindings, PLAIN)
+    outcome = await ask(configured_sinks, PLAIN)
     assert outcome.content == (b"" if end == "refuses" else PLAIN)
     assert reads.seen == (b"" if end == "refuses" else PLAIN)
 
@@ -230,8 +230,8 @@ async def test_signed_mail_keeps_its_body_without_a_choice(authority: Authority)
     assert isinstance(sink.error, ProtectedError)
     assert str(sink.error) == "the message is signed (S/MIME): say what becomes of that (strip, annotate or resign)"
     reads = Reads()
-    bindings = [*bound(replaces(b"new\r\n"), on_failure=ACCEPT), Binding("reads", reads)]
-    assert (await ask(bindings, mail)).content == mail == reads.seen
+    configured_sinks = [*bound(replaces(b"new\r\n"), on_failure=ACCEPT), ConfiguredSink("reads", reads)]
+    assert (await ask(configured_sinks, mail)).content == mail == reads.seen
 
 
 @pytest.mark.peer("openssl")

@@ -25,7 +25,7 @@ from smtp_edge.sinks.api import (
 )
 from smtp_edge.sinks.engine import chain as chain_module
 from smtp_edge.sinks.engine import session_hooks as screen_module
-from smtp_edge.sinks.engine.chain import BREAK_AFTER, Binding, SinkChain
+from smtp_edge.sinks.engine.chain import BREAK_AFTER, ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from smtp_edge.sinks.testing import ask
@@ -91,8 +91,8 @@ class AtEnd(Says):
 
 
 @asynccontextmanager
-async def door(directory: Path, *bindings: Binding, **settings: object) -> AsyncIterator[OpenListener]:
-    chain = SinkChain(bindings)
+async def door(directory: Path, *configured_sinks: ConfiguredSink, **settings: object) -> AsyncIterator[OpenListener]:
+    chain = SinkChain(configured_sinks)
     await chain.start()
     around = SharedListenerOptions(HOSTNAME, QUEUE, sinks=chain)
     async with open_listener(directory, around, **settings) as opened:
@@ -100,9 +100,11 @@ async def door(directory: Path, *bindings: Binding, **settings: object) -> Async
     await asyncio.wait_for(chain.retire(), LIMIT_S)
 
 
-def bound(sink: Sink, rule: str = "", **more: object) -> Binding:
-    events = [event for event in ("connect", "helo", "mail", "rcpt", "data") if Binding("x", sink).handles(event)]
-    return Binding(type(sink).__name__, sink, parse_rule(rule, events=events), **more)  # type: ignore[arg-type]
+def bound(sink: Sink, rule: str = "", **more: object) -> ConfiguredSink:
+    events = [
+        event for event in ("connect", "helo", "mail", "rcpt", "data") if ConfiguredSink("x", sink).handles(event)
+    ]
+    return ConfiguredSink(type(sink).__name__, sink, parse_rule(rule, events=events), **more)  # type: ignore[arg-type]
 
 
 def files_in(directory: Path) -> list[Path]:
@@ -138,7 +140,7 @@ async def test_at_connect_the_greeting_is_the_refusal(tmp_path: Path, verdict: V
 
 async def test_connect_hooks_also_run_for_a_client_named_by_xclient(tmp_path: Path) -> None:
     sink = AtConnect(Reject("go away"))
-    filters = chain_of(tmp_path, {"use": "xclient", "with": {"networks": ["127.0.0.0/8"]}}).bindings
+    filters = chain_of(tmp_path, {"use": "xclient", "with": {"networks": ["127.0.0.0/8"]}}).configured_sinks
     async with door(tmp_path, bound(sink, "client=192.0.2.0/24"), *filters) as opened:
         client = await opened.client()
         assert (await client.say("XCLIENT ADDR=198.51.100.7")).startswith("220")
@@ -148,7 +150,7 @@ async def test_connect_hooks_also_run_for_a_client_named_by_xclient(tmp_path: Pa
 
 
 async def test_a_discard_of_one_client_of_a_proxy_does_not_reach_the_next(tmp_path: Path) -> None:
-    filters = chain_of(tmp_path, {"use": "xclient", "with": {"networks": ["127.0.0.0/8"]}}).bindings
+    filters = chain_of(tmp_path, {"use": "xclient", "with": {"networks": ["127.0.0.0/8"]}}).configured_sinks
     async with door(tmp_path, bound(AtConnect(Discard()), "client=127.0.0.7/32"), *filters) as opened:
         client = await opened.client()
         for address in ("127.0.0.7", "127.0.0.1"):
@@ -375,12 +377,12 @@ async def test_one_that_times_out_again_and_again_is_asked_now_and_then_until_it
 ) -> None:
     monkeypatch.setattr(chain_module, "PROBE_S", 1e6)
     sink = AtData(TimeoutError())
-    binding = bound(sink, on_failure="accept")
-    async with door(tmp_path, binding) as opened:
+    configured = bound(sink, on_failure="accept")
+    async with door(tmp_path, configured) as opened:
         for _ in range(BREAK_AFTER + 3):
             await submit(opened)
         assert len(sink.asked) == BREAK_AFTER + 1, "one probe, and it failed"
-        sink.verdict, binding.breaker.probe_at = None, 0.0
+        sink.verdict, configured.breaker.probe_at = None, 0.0
         await submit(opened)
         await submit(opened)
         assert len(sink.asked) == BREAK_AFTER + 3, "well again"
@@ -431,8 +433,8 @@ async def test_a_chain_that_is_replaced_stops_with_its_last_session(tmp_path: Pa
 class Spoken:
     """A session without a socket; `said` is what it has replied so far."""
 
-    def __init__(self, *bindings: Binding) -> None:
-        options = replace(session_harness.build_options(0), sinks=SinkChain(bindings))
+    def __init__(self, *configured_sinks: ConfiguredSink) -> None:
+        options = replace(session_harness.build_options(0), sinks=SinkChain(configured_sinks))
         self.session = SmtpSession(
             options, session_harness._Acceptor(0), session_harness._Registry(), loop=asyncio.get_running_loop()
         )

@@ -17,8 +17,8 @@ from smtp_edge.cli import cli
 from smtp_edge.config.sections.listeners import AuthSettings
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.sinks.api import Message, Sink
-from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class, load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.engine.loading import BUILT_IN, find_class, load_sinks
 from tests.long_form import FULL
 from tests.support.parts.settings_errors import check_is_explained
 from tests.unit.smtp_edge.features.builtin_sinks.page import SECTIONS
@@ -36,7 +36,7 @@ DEEP = 3000
 
 
 def load(use: str, **settings: object) -> Any:
-    return load_bindings([SinkSettings(use=use, with_=settings)])[0].sink
+    return load_sinks([SinkSettings(use=use, with_=settings)])[0].sink
 
 
 @pytest.mark.parametrize(

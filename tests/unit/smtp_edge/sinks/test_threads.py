@@ -1,4 +1,4 @@
-"""Each binding has its own threads for `offload`."""
+"""Each sink has its own threads for `offload`."""
 
 import asyncio
 import threading
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from smtp_edge.sinks.api import Sink, offload
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkTimeout
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkTimeout
 from smtp_edge.sinks.threads import THREADS_MAX
 from tests.waiting import LIMIT_S, until
 
@@ -19,20 +19,20 @@ def gate() -> Iterator[threading.Event]:
     gate.set()
 
 
-async def find_thread(binding: Binding) -> threading.Thread:
-    return await binding.ask("data", offload(threading.current_thread), threading.Thread)
+async def find_thread(configured: ConfiguredSink) -> threading.Thread:
+    return await configured.ask("data", offload(threading.current_thread), threading.Thread)
 
 
 async def test_a_sink_whose_threads_all_hang_stops_no_other(gate: threading.Event) -> None:
-    hanging = Binding("hanging", Sink(), timeout_s=0.01)
+    hanging = ConfiguredSink("hanging", Sink(), timeout_s=0.01)
     calls = [hanging.ask("data", offload(gate.wait), bool) for _ in range(THREADS_MAX + 1)]
     assert {type(end) for end in await asyncio.gather(*calls, return_exceptions=True)} == {SinkTimeout}
-    assert await find_thread(Binding("other", Sink(), timeout_s=LIMIT_S)) is not threading.current_thread()
+    assert await find_thread(ConfiguredSink("other", Sink(), timeout_s=LIMIT_S)) is not threading.current_thread()
 
 
 async def test_a_sink_keeps_its_threads_after_it_has_caused_a_call_of_another() -> None:
-    outer = Binding("outer", Sink())
-    inner = Binding("inner", Sink())
+    outer = ConfiguredSink("outer", Sink())
+    inner = ConfiguredSink("inner", Sink())
 
     async def submit() -> threading.Thread:
         await find_thread(inner)
@@ -55,7 +55,7 @@ async def test_a_stop_does_not_wait_for_the_threads_of_a_task_and_lets_them_end(
             self.task = asyncio.create_task(offload(hang))
 
     sink = Polling()
-    chain = SinkChain([Binding("polling", sink)])
+    chain = SinkChain([ConfiguredSink("polling", sink)])
     await chain.start()
     await until(lambda: bool(threads))
     await chain.retire()

@@ -16,7 +16,7 @@ from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import list_keys
 from smtp_edge.config.values.table_names import TYPES
 from smtp_edge.simulation import Mesh, read_mesh
-from smtp_edge.sinks.engine.bindings import BUILT_IN
+from smtp_edge.sinks.engine.loading import BUILT_IN
 from smtp_edge.testing import LeftOutWarning
 from smtp_edge.testing.allowed import KEPT, REPLACED, TABLE_TYPES
 from smtp_edge.testing.cluster_file import list_section_keys, read_cluster_file

@@ -20,9 +20,9 @@ import msgspec
 
 from router.class_ids import DIRECT_PREFIX, MX_VIA
 from smtp_edge.core.queue.entry import HistoryNote, to_us
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
-    RecipientsLine,
+    RecipientsDetail,
 )
 from smtp_edge.core.queue.late_outcomes import Later, list_events
 from smtp_edge.core.queue.search.query import AttemptFilter, Field, Query, Searchable, Status, list_values
@@ -216,7 +216,7 @@ def build_attempt_test(wanted: AttemptFilter) -> tuple[str, list[Any]]:
     return " AND ".join(tests), values
 
 
-def decode_searchable(queue_id: str, origin: str, document: str) -> Searchable:
+def decode_searchable(queue_id: str, global_id: str, document: str) -> Searchable:
     """Decode the facts by which an entry is found. If its document is damaged, only its ids are known."""
     try:
         mail = _DECODER.decode(document)
@@ -225,7 +225,7 @@ def decode_searchable(queue_id: str, origin: str, document: str) -> Searchable:
             mail = _DECODER.decode(json.dumps(json.loads(document), ensure_ascii=False).encode(errors="replace"))
         except ValueError, RecursionError, msgspec.DecodeError:
             mail = Searchable()
-    mail.queue_ids = queue_id, origin[origin.rfind("/") + 1 :]
+    mail.queue_ids = queue_id, global_id[global_id.rfind("/") + 1 :]
     return mail
 
 
@@ -288,7 +288,7 @@ def _collect_endings(states: set[str], events: set[str]) -> set[str]:
 def fetch_own_replies(connection: Connection, span: Span) -> list[tuple[str, str]]:
     """Return the queue id and the reply for each line of history about only some recipients of a delivery."""
     rows = fetch_texts(connection, "queue_id, reply, detail", f"note WHERE {IN_SPAN} AND event IN ({_OF_SOME})", span)
-    lines = ((queue_id, reply, RecipientsLine.read(detail)) for queue_id, reply, detail in rows)
+    lines = ((queue_id, reply, RecipientsDetail.read(detail)) for queue_id, reply, detail in rows)
     return [(queue_id, line.reply if line else reply) for queue_id, reply, line in lines]
 
 

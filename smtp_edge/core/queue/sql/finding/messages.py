@@ -14,7 +14,7 @@ from smtp_edge.core.queue.entry import (
     QueuedDelivery,
     QueueEntry,
 )
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.search.fates import list_fates
@@ -76,8 +76,8 @@ def scan(connection: Connection, query: Query, span: Span, limit: int) -> tuple[
         for queue_id, reply in (*last, *fetch_own_replies(connection, read)):
             replies[queue_id] += (reply,)
     matches: list[str] = []
-    for queue_id, origin, document in reversed(rows):
-        facts = decode_searchable(queue_id, origin, document)
+    for queue_id, global_id, document in reversed(rows):
+        facts = decode_searchable(queue_id, global_id, document)
         facts.replies = replies[queue_id]
         if facts.body_type != EVENTS_BODY_TYPE and query.matches(facts):
             matches.append(queue_id)
@@ -145,8 +145,8 @@ def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
         if row.state == CORRUPT:
             row.state = DeliveryState.HELD
     decoded = tuple(map(decode_delivery, rows))
-    queue_id, origin, *_, document = entry
-    facts = decode_searchable(queue_id, origin, document)
+    queue_id, global_id, *_, document = entry
+    facts = decode_searchable(queue_id, global_id, document)
     in_order = sorted((at_us, rowid, texts) for _, at_us, rowid, *texts in notes)
     history = (HistoryNote(from_us(at_us), HistoryEvent(event), *texts) for at_us, _, (event, *texts) in in_order)
     mail = FoundMail(queue_id, facts, decode_entry(entry, None, Path), decoded, tuple(history))

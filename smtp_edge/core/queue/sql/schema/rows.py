@@ -341,7 +341,7 @@ def encode_body(data: MailData) -> tuple[int, bytes]:
 
 def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
     """Decode an entry from its row. Without `body` the mail data is empty, but has its true size. Raises CorruptRow."""
-    queue_id, origin, received_at, expires_at, size_bytes, spooled, document = row
+    queue_id, global_id, received_at, expires_at, size_bytes, spooled, document = row
     try:
         fields = _from_json(document, _DOCUMENT)
         has_events = fields.body_type == EVENTS_BODY_TYPE
@@ -363,7 +363,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             envelope=envelope,
             data=MailData(size_bytes, b"") if body is None else decode_body(size_bytes, spooled, body, find_file),
             trace=fields.trace,
-            origin=origin,
+            global_id=global_id,
             received_field=fields.received_field.encode("latin-1"),
             client=fields.client,
             written_by=fields.written_by or _imply_origin(fields),

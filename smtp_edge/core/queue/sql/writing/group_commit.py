@@ -23,7 +23,7 @@ import structlog
 
 from router.value import value
 from smtp_edge.base.monitoring.stall import Stall
-from smtp_edge.base.runtime.end_of_turn import Batch
+from smtp_edge.base.runtime.loop_batch import Batch
 from smtp_edge.base.storage.errors import StoreError, StoreFault, StoreFaultKind
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.sql.schema.connection import Connection

@@ -69,7 +69,7 @@ def prepare_history(
         entries.append(
             (
                 queue_id,
-                clean_text(entry.origin),
+                clean_text(entry.global_id),
                 accept_key(item.accept_token, entry.envelope.recipients) if item.accept_token else None,
                 at_us,
                 at_us,

@@ -190,7 +190,7 @@ def build_entry_row(entry: QueueEntry, *, key: str | None, stored_us: int) -> Ro
     path = entry.data.path
     return (
         entry.queue_id,
-        clean_text(entry.origin),
+        clean_text(entry.global_id),
         key,
         stored_us,
         to_us(entry.received_at),

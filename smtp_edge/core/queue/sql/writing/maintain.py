@@ -18,7 +18,7 @@ from smtp_edge.core.queue.entry import (
     Reclassification,
     to_us,
 )
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.sql.schema.connection import Connection

@@ -8,7 +8,7 @@ from smtp_edge.features.builtin_sinks.recipients.sink import Recipients
 from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.features.builtin_sinks.transport import RETRY_S, Transport
 from smtp_edge.sinks.api import Client, Envelope, LookupFailed, NextHop, Quarantine, Recipient, Route, Sink, Unreachable
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 from smtp_edge.sinks.testing import ask, expand, route
 
 MESSAGE = b'From: "ann@a.x" <ann@a.x>\r\nTo: bob @ a.x,\r\n other@c.x\r\n\r\nhello\r\n'
@@ -76,7 +76,9 @@ async def test_a_quarantined_recipient_stays_held_under_its_new_address() -> Non
             return Quarantine("odd")
 
     sink = Rewrite(tables=["static:b@x.x"], addresses=["envelope_recipient"])
-    outcome = await ask([Binding("hold", Hold()), Binding("rewrite", sink)], MESSAGE, recipients=["a@x.x"])
+    outcome = await ask(
+        [ConfiguredSink("hold", Hold()), ConfiguredSink("rewrite", sink)], MESSAGE, recipients=["a@x.x"]
+    )
     assert dict(outcome.held) == {"b@x.x": "odd"}
 
 

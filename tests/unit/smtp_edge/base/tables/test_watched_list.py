@@ -14,7 +14,7 @@ from smtp_edge.base.tables.match_list import MatchList
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.features.builtin_sinks.recipients.sink import Recipients
 from smtp_edge.setup.file_watcher import FileWatcher
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 from smtp_edge.sinks.testing import CLIENT, ask
 from tests.support.parts.listening import open_listener
 
@@ -87,7 +87,7 @@ async def test_an_unknown_recipient_is_deferred(path: Path, rewritten: str) -> N
     path.with_name("recipients").write_text("ann@example.org\n")
     path.with_name("aliases").write_text("info@example.org: ann@example.org\n")
     kinds = {"recipients": Recipients, "aliases": Aliases}
-    sinks = [Binding(name, kind(path=str(path.with_name(name)))) for name, kind in kinds.items()]
+    sinks = [ConfiguredSink(name, kind(path=str(path.with_name(name)))) for name, kind in kinds.items()]
 
     async def offer(name: str) -> str:
         return (await ask(sinks, MESSAGE, recipients=[f"{name}@example.org"])).reply[:3]

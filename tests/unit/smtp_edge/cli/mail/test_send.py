@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 
 from smtp_edge.cli import cli
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
-from smtp_edge.core.queue.history_lines import NoticeLine
+from smtp_edge.core.queue.history_events import NoticeDetail
 from smtp_edge.tools.submit import build_message
 from tests.steady_loop import TidyLoop
 from tests.support.parts.listening import write_certificate
@@ -251,10 +251,10 @@ def test_wait_shows_the_outcome_and_sets_the_exit_code(
 @pytest.mark.parametrize(
     ("event", "detail", "code"),
     [
-        ("bounced", str(NoticeLine("Q2", ("failed",))), 1),
-        ("bounced", str(NoticeLine("Q2", ("failed", "relayed"))), 1),
+        ("bounced", str(NoticeDetail("Q2", ("failed",))), 1),
+        ("bounced", str(NoticeDetail("Q2", ("failed", "relayed"))), 1),
         ("dropped", "the reverse-path is null: nobody is told", 1),
-        ("bounced", str(NoticeLine("Q2", ("delayed",))), 0),
+        ("bounced", str(NoticeDetail("Q2", ("delayed",))), 0),
     ],
 )
 def test_wait_reports_recipients_that_the_next_hop_refused_while_it_took_others(

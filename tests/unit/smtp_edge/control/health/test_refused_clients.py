@@ -22,7 +22,7 @@ from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.header_checks import HeaderChecks
 from smtp_edge.features.builtin_sinks.restrictions.sink import Restrictions
 from smtp_edge.sinks.api import Message, Sink
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 from smtp_edge.sinks.testing import ask
 from tests.waiting import until
 
@@ -59,14 +59,14 @@ def dead_table() -> Iterator[str]:
         yield f"tcp:127.0.0.1:{unheard.getsockname()[1]}"
 
 
-async def read_levels(refuse: Callable[[], Awaitable[object]], *bindings: Binding) -> list[str]:
+async def read_levels(refuse: Callable[[], Awaitable[object]], *configured_sinks: ConfiguredSink) -> list[str]:
     """Let three clients be refused, and return the level of the only finding after each of them."""
     show_outages(problems := Problems())
     levels = []
     for _ in range(3):
         await refuse()
         await until(lambda: bool(problems.current()))
-        failing = find_failing_sinks(bindings, asyncio.get_running_loop().time())
+        failing = find_failing_sinks(configured_sinks, asyncio.get_running_loop().time())
         (finding,) = judge(HealthInputs(name="mx1", problems=[*problems.current(), *failing]))
         assert finding.cause == "server-out"
         levels.append(finding.level.word)
@@ -115,6 +115,6 @@ async def test_the_table_of_a_listener_is_critical_from_the_third_refusal(dead_t
 async def test_the_table_of_a_sink_is_critical_from_the_third_refusal(
     dead_table: str, build: Callable[[str], Sink]
 ) -> None:
-    binding = Binding("reader", build(dead_table))
-    levels = await read_levels(lambda: ask([binding], b"Subject: x\r\n\r\nx\r\n"), binding)
+    configured = ConfiguredSink("reader", build(dead_table))
+    levels = await read_levels(lambda: ask([configured], b"Subject: x\r\n\r\nx\r\n"), configured)
     assert levels == ["warning", "warning", "critical"]

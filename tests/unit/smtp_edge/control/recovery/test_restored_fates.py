@@ -12,7 +12,7 @@ from gossip.transport.recall import Recalled
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.control.recovery import restored_queue
-from smtp_edge.control.recovery.restored_queue import Fate, KeptMemo, LateMemos, begin_run, decide, order_hold
+from smtp_edge.control.recovery.restored_queue import KeptMemo, LateMemos, RestoreAction, begin_run, decide, order_hold
 from smtp_edge.core.queue.entry import Claim, DeliveryState
 from smtp_edge.core.queue.queue_ids import RUN_DIGITS, run_digits
 from smtp_edge.core.queue.search.selection import Selection
@@ -49,14 +49,17 @@ def test_the_memo_with_the_fewest_recipients_counts(order: int) -> None:
     memos = [remember(claim, None), remember(claim, [ANN, BOB]), remember(claim, [BOB], "mx3"), remember(claim, None)]
     fate, decision = decide(claim, memos[::order], AT, hold="")
     change = decision.settlement
-    assert (fate, change.recipients, change.next_attempt_at) == (Fate.WAITING, (BOB,), LATER)
+    assert (fate, change.recipients, change.next_attempt_at) == (RestoreAction.WAITING, (BOB,), LATER)
     assert change.notes[0].detail == f"for 2 of 3: {restored_queue.ENDED.format('mx3')}"
 
 
 def test_mail_for_a_list_is_never_taken_for_ended_but_may_be_known_to_wait() -> None:
     claim = build_claim(EXPANSION)
-    assert decide(claim, [remember(claim, [])], AT, hold="")[0] is Fate.HELD
-    assert decide(claim, [remember(claim, []), remember(claim, [ANN, BOB, SUE])], AT, hold="") == (Fate.WAITING, None)
+    assert decide(claim, [remember(claim, [])], AT, hold="")[0] is RestoreAction.HELD
+    assert decide(claim, [remember(claim, []), remember(claim, [ANN, BOB, SUE])], AT, hold="") == (
+        RestoreAction.WAITING,
+        None,
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,12 +73,16 @@ def test_mail_for_a_list_is_never_taken_for_ended_but_may_be_known_to_wait() -> 
 def test_the_history_says_why_restored_mail_is_held(left, was_held, hold, holds, detail) -> None:
     claim = build_claim()
     fate, decision = decide(claim, [remember(claim, left, held=was_held)], AT, hold=hold)
-    assert (fate, decision.settlement.wait.holds, decision.settlement.notes[0].detail) == (Fate.HELD, holds, detail)
+    assert (fate, decision.settlement.wait.holds, decision.settlement.notes[0].detail) == (
+        RestoreAction.HELD,
+        holds,
+        detail,
+    )
 
 
 def test_mail_that_an_earlier_restore_has_held_gets_no_second_hold() -> None:
     claim = build_claim(state=DeliveryState.HELD, wait=NO_WAIT.hold([AFTER_RESTORE]))
-    assert decide(claim, [remember(claim, [ANN, BOB, SUE], held=True)], AT, hold="") == (Fate.HELD, None)
+    assert decide(claim, [remember(claim, [ANN, BOB, SUE], held=True)], AT, hold="") == (RestoreAction.HELD, None)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from smtp_edge.core.dispatch.schedule import sink_delivery
 from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.send.attempt import DeliveryTarget
 from smtp_edge.sinks.api import LookupFailed, Message, OutsideServer, ServerOut, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.waiting import until
 
@@ -42,7 +42,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 def bench_of(directory: Path, sink: Dependent) -> Bench:
     route = Ordered("host:a")
     bench = Bench(directory, route, retry_first_s=0.005)
-    bench.configuration.sinks = SinkChain([Binding("box", sink), Binding("route", route)])
+    bench.configuration.sinks = SinkChain([ConfiguredSink("box", sink), ConfiguredSink("route", route)])
     if sink.events == ("deliver",):
         bench.targets["host:a"] = DeliveryTarget(bench.target_of("host:a").hop, "", 0, sink="box")
     return bench

@@ -9,10 +9,10 @@ from router.decision import Hop
 from router.policy import RouteRule, RouteTable
 from router.waiting import WaitReason
 from smtp_edge.core.dispatch.class_queues import UNKNOWN_NEED
-from smtp_edge.core.dispatch.lines import Line
 from smtp_edge.core.dispatch.refusals import may_return
 from smtp_edge.core.dispatch.resending import Resending
 from smtp_edge.core.dispatch.standstills import Standstills
+from smtp_edge.core.dispatch.subqueues import Subqueue
 from smtp_edge.core.queue.wait import Wait
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.engine.blocked import Blocked
@@ -34,7 +34,7 @@ def test_caught_mail_is_sent_again_only_if_the_routes_of_all_its_recipients_allo
 
 def test_only_the_mail_that_has_stood_still_ends_its_standstill():
     standstills = Standstills()
-    standstills.note_parked("default", Line(UNKNOWN_NEED, Blocked("no path", cause=WaitReason.NO_PATH), 5.0), 60.0)
+    standstills.note_parked("default", Subqueue(UNKNOWN_NEED, Blocked("no path", cause=WaitReason.NO_PATH), 5.0), 60.0)
     standstills.note_start(SimpleNamespace(class_id="default", wait=Wait()))
     assert standstills.find_longest("default", []).since == 5.0
     standstills.note_start(SimpleNamespace(class_id="default", wait=Wait(WaitReason.NO_PATH)))

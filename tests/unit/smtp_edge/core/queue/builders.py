@@ -71,7 +71,7 @@ def build_new(
         envelope=Envelope("a@sender.example", recipients, smtputf8=True, envid="abc+2B", ret="HDRS"),
         data=data or MailData(len(HEADER) + 6, HEADER + b"body\r\n", header=HEADER),
         trace=("node-x", "node-y"),
-        origin=f"node-x/{queue_id}",
+        global_id=f"node-x/{queue_id}",
         received_field=b"Received: from \xfcber by here\r\n",
         client="192.0.2.1 mail.sender.example",
         written_by=Origin("a@sender.example", "sue"),

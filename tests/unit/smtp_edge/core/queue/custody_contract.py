@@ -9,7 +9,7 @@ import pytest
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
 from smtp_edge.core.queue.sql.read import count_everything
 from smtp_edge.core.queue.sql.schema.totals import Totals
-from smtp_edge.core.queue.sql.writing.transfer import count_adoptions, decode_data
+from smtp_edge.core.queue.sql.writing.adoption import count_adoptions, decode_data
 from smtp_edge.core.queue.ways import Way
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 

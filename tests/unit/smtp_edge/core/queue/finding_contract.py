@@ -12,7 +12,6 @@ from msgspec import structs
 from smtp_edge.admin.responses.records import convert_mail, narrow_recipients
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, NewEntry
 from smtp_edge.core.queue.queue_ids import QueueIds
-from smtp_edge.core.queue.search.naming import Naming
 from smtp_edge.core.queue.search.query import (
     AttemptFilter,
     Field,
@@ -22,6 +21,7 @@ from smtp_edge.core.queue.search.query import (
     build_rough_query,
     build_word_condition,
 )
+from smtp_edge.core.queue.search.searched_recipients import Naming
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.finding import finder, index, messages, refusals
 from smtp_edge.core.queue.sql.store import DatabaseStore

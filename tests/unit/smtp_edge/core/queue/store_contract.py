@@ -476,7 +476,7 @@ class StoreContract:
         assert await find() == ["old", "other", "null"]
         assert await find(end_id=null.entry.queue_id) == ["old", "other"]
         assert await find(only_mail=True) == ["old", "other"]
-        assert await find(queue_ids=(old.entry.queue_id, other.entry.origin)) == ["old", "other"]
+        assert await find(queue_ids=(old.entry.queue_id, other.entry.global_id)) == ["old", "other"]
         assert await find(class_ids=("two",)) == ["other"]
         assert await find(domains=("y.example",)) == ["other"]
         assert await find(domains=("x.example", "z.example")) == ["old", "other"]
@@ -585,7 +585,7 @@ class StoreContract:
         await store.settle([build_end(claim, notes=(build_note("attempt", 1), build_note("relayed", 2)))])
         found = await store.history(new.entry.queue_id)
         assert found is not None
-        assert found == await store.history(new.entry.origin)
+        assert found == await store.history(new.entry.global_id)
         assert [note.event for note in found.notes] == ["received", "attempt", "relayed"]
         assert found.notes[1] == build_note("attempt", 1)
         assert found.deliveries[0].state is DeliveryState.RELAYED

@@ -7,13 +7,13 @@ from hypothesis import strategies as st
 from router.decision import Credit, OutcomeKind
 from router.reading import About, Reading, Stage
 from smtp_edge.base.smtp.peer_extension import describe_credit
-from smtp_edge.core.queue.history_lines import (
-    AdoptionLine,
-    AttemptLine,
-    ExpansionLine,
+from smtp_edge.core.queue.history_events import (
+    AdoptionDetail,
+    AttemptDetail,
+    ExpansionDetail,
     HistoryEvent,
-    NoticeLine,
-    RecipientsLine,
+    NoticeDetail,
+    RecipientsDetail,
     read_taken,
     strip_credit,
     write_taken,
@@ -29,21 +29,21 @@ TEXTS = some(["550 ", ": ", ", ", '"', "(", ")", " and 3 more", " to 2 recipient
 COUNTS = st.integers(0, 10_000)
 READINGS = st.just("") | st.builds(Reading, st.sampled_from(About), st.just(Stage.RCPT), st.just(True), TEXTS).map(str)
 LINES = st.one_of(
-    st.builds(AttemptLine, st.sampled_from(OutcomeKind), TEXTS),
-    st.builds(RecipientsLine, COUNTS, ADDRESSES, COUNTS, TEXTS, READINGS),
-    st.builds(NoticeLine, st.just("Q1"), some(["failed", "delayed", "relayed"])),
-    st.builds(ExpansionLine, TEXTS, COUNTS, some(["Q1", "10bURay217nnSOgz"], least=0)),
-    st.builds(AdoptionLine, st.sampled_from(["mx1", "relay-a.2"]), st.booleans()),
+    st.builds(AttemptDetail, st.sampled_from(OutcomeKind), TEXTS),
+    st.builds(RecipientsDetail, COUNTS, ADDRESSES, COUNTS, TEXTS, READINGS),
+    st.builds(NoticeDetail, st.just("Q1"), some(["failed", "delayed", "relayed"])),
+    st.builds(ExpansionDetail, TEXTS, COUNTS, some(["Q1", "10bURay217nnSOgz"], least=0)),
+    st.builds(AdoptionDetail, st.sampled_from(["mx1", "relay-a.2"]), st.booleans()),
 )
 STORED = {
-    "timeout a:25 5.000s": AttemptLine("timeout", "a:25 5.000s"),
-    "delivery 2 to a@x, b@x and 3 more: 550 no (about recipient: status 5.1.1)": RecipientsLine(
+    "timeout a:25 5.000s": AttemptDetail("timeout", "a:25 5.000s"),
+    "delivery 2 to a@x, b@x and 3 more: 550 no (about recipient: status 5.1.1)": RecipientsDetail(
         2, ("a@x", "b@x"), 3, "550 no", "about recipient: status 5.1.1"
     ),
-    "DSN Q2 failed relayed": NoticeLine("Q2", ("failed", "relayed")),
-    "by lists to 2 recipients: Q1 Q2": ExpansionLine("by lists", 2, ("Q1", "Q2")),
-    "by lists to 0 recipients: nothing is sent on": ExpansionLine("by lists", 0, ()),
-    "from mx1, and held: the copy may be out of date": AdoptionLine("mx1", is_held=True),
+    "DSN Q2 failed relayed": NoticeDetail("Q2", ("failed", "relayed")),
+    "by lists to 2 recipients: Q1 Q2": ExpansionDetail("by lists", 2, ("Q1", "Q2")),
+    "by lists to 0 recipients: nothing is sent on": ExpansionDetail("by lists", 0, ()),
+    "from mx1, and held: the copy may be out of date": AdoptionDetail("mx1", is_held=True),
 }
 
 

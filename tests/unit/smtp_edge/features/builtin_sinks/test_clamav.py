@@ -15,8 +15,8 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.features.builtin_sinks.clamav.clamd import ClamdError, Scan, parse_answer
 from smtp_edge.features.builtin_sinks.clamav.sink import ClamAV, is_encrypted
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.bindings import load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.testing import Outcome, ask
 
 MAIL = b"X-Virus-Status: Clean\r\nSubject: x\r\n\r\nhello\r\n.dot\r\n"
@@ -47,7 +47,7 @@ def says(text: str) -> Answer:
 async def scan_with(answer: Answer, mail: bytes = MAIL, policy: str = "tempfail", **settings: object) -> Outcome:
     async with clamd(answer) as address:
         sink = ClamAV(address, **settings)  # type: ignore[arg-type]
-        return await ask([Binding("clamav", sink, timeout_s=1, on_failure=policy)], mail)
+        return await ask([ConfiguredSink("clamav", sink, timeout_s=1, on_failure=policy)], mail)
 
 
 async def test_clean_mail_is_marked_and_foreign_status_fields_are_removed() -> None:
@@ -130,8 +130,8 @@ async def test_a_clamd_that_gives_no_answer_is_a_failure(
     address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     if serve is None:
         server.close()
-    binding = Binding("clamav", ClamAV(address), timeout_s=0.2, on_failure=policy)
-    outcome = await ask([binding], b"X-Virus-Status: Clean\r\nSubject: x\r\n\r\n" + b"y" * 500_000 + b"\r\n")
+    configured = ConfiguredSink("clamav", ClamAV(address), timeout_s=0.2, on_failure=policy)
+    outcome = await ask([configured], b"X-Virus-Status: Clean\r\nSubject: x\r\n\r\n" + b"y" * 500_000 + b"\r\n")
     server.close()
     if policy == "tempfail":
         assert outcome.reply == "451 4.3.0 local error in processing"
@@ -176,7 +176,7 @@ def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words
         SinkSettings, {"use": "smtp_edge.features.builtin_sinks.clamav.sink:ClamAV", "with": settings}
     )
     with pytest.raises(SinkError, match=words):
-        load_bindings([section])
+        load_sinks([section])
 
 
 def test_clamav_is_a_subclass_of_sink() -> None:

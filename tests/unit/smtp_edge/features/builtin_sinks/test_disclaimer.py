@@ -20,8 +20,8 @@ from smtp_edge.features.builtin_sinks.disclaimer.footer import (
     append,
 )
 from smtp_edge.features.builtin_sinks.disclaimer.sink import Disclaimer
-from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.message.fields import split_header
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.unit.smtp_edge.sinks.example_sinks import bound
@@ -320,4 +320,4 @@ def test_settings_that_mean_nothing_are_named(tmp_path: object) -> None:
         ({"txt": "x"}, "did you mean text"),
     ):
         with pytest.raises(SinkError, match=reason):
-            load_bindings([parse_section(SinkSettings, {"use": "disclaimer", "with": given_})])
+            load_sinks([parse_section(SinkSettings, {"use": "disclaimer", "with": given_})])

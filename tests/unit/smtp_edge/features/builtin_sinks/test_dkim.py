@@ -19,8 +19,8 @@ from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHashParameters
 from smtp_edge.features.builtin_sinks.dkim import DKIM, feed_all_but_last, find_domain
 from smtp_edge.sinks.api import Message
-from smtp_edge.sinks.engine.bindings import load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.engine.originated import edit_own
 from smtp_edge.sinks.message.new_body import CHUNK_BYTES, read_stuffed
 from smtp_edge.sinks.testing import ask, originate
@@ -171,7 +171,7 @@ def load(directory: Path, *priorities: int, **given: object) -> None:
     with_ = {"domain": "example.org", "selector": "s", "key": str(directory / "key.pem"), **given}
     sections: list[dict[str, object]] = [{"use": "dkim", "with": with_, "priority": priorities[0]}]
     sections += [{"use": "clamav", "with": {"address": "a:1"}, "priority": priority} for priority in priorities[1:]]
-    load_bindings([parse_section(SinkSettings, section) for section in sections])
+    load_sinks([parse_section(SinkSettings, section) for section in sections])
 
 
 @pytest.mark.slow
@@ -240,7 +240,7 @@ async def test_the_sink_recognises_only_its_intact_signature(
 
 async def test_two_signers_replace_an_earlier_signature_but_not_each_other(tmp_path: Path) -> None:
     key = str(write(tmp_path, ed25519.Ed25519PrivateKey.generate()))
-    chain = SinkChain([Binding(name, DKIM("example.org", name, key, mail="own")) for name in ("one", "two")])
+    chain = SinkChain([ConfiguredSink(name, DKIM("example.org", name, key, mail="own")) for name in ("one", "two")])
     mail = b"DKIM-Signature: s=old;\r\nFrom: sue@example.org\r\n\r\nhello\r\n"
     _, edited = await edit_own(chain, Envelope("", ()), MailData(len(mail), inline=mail))
     assert re.findall(rb" s=(\w+);", edited.inline) == [b"two", b"one"]
@@ -262,7 +262,7 @@ async def test_the_signature_survives_a_host_that_needs_conversion(tmp_path: Pat
         signed = (await ask(sink, mail)).content
     else:
         data = MailData(len(DotStuffing().feed(mail)), inline=DotStuffing().feed(mail))
-        _, edited = await edit_own(SinkChain([Binding("dkim", sink)]), Envelope("", ()), data)
+        _, edited = await edit_own(SinkChain([ConfiguredSink("dkim", sink)]), Envelope("", ()), data)
         signed = unstuff(edited.inline or b"")
     arrived = convert_message(signed, SEVEN_BIT).content
     assert verifies(arrived, key)

@@ -14,7 +14,7 @@ import pytest
 
 from smtp_edge.base.runtime.programs import running
 from smtp_edge.features.builtin_sinks.exec import BUSY, OUTPUT_BYTES_MAX, Exec, _feed
-from smtp_edge.sinks.engine.chain import Binding, SinkChain, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkError
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask, deliver
 from tests.support.processes.scene import wait_until
 from tests.unit.smtp_edge.features.builtin_sinks.storing.store_contract import delivery_of
@@ -34,8 +34,8 @@ def script(directory: Path, text: str) -> str:
 async def run(
     directory: Path, text: str, mail: bytes = MAIL, timeout_s: float = 10, policy: str = "tempfail"
 ) -> Outcome:
-    binding = Binding("exec", Exec([script(directory, text)]), timeout_s=timeout_s, on_failure=policy)
-    return await ask([binding], mail, sender="sue@example.net", recipients=("ann@a.test", "bob@b.test"))
+    configured = ConfiguredSink("exec", Exec([script(directory, text)]), timeout_s=timeout_s, on_failure=policy)
+    return await ask([configured], mail, sender="sue@example.net", recipients=("ann@a.test", "bob@b.test"))
 
 
 @pytest.mark.slow
@@ -162,14 +162,14 @@ def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words
 
 async def test_a_program_that_is_not_there_keeps_the_node_from_starting() -> None:
     with pytest.raises(SinkError, match="/nowhere/judge is not an executable program"):
-        await SinkChain([Binding("exec", Exec(["/nowhere/judge"]))]).start()
+        await SinkChain([ConfiguredSink("exec", Exec(["/nowhere/judge"]))]).start()
     assert os.access("/bin/sh", os.X_OK)
 
 
 async def pipe(directory, text, mail=MAIL, timeout_s=60, **envelope):
     """Deliver a message to a script that runs in `directory`, and return the replies."""
     sink = Exec([script(directory, f"cd {directory}\n{text}")], mode="deliver")
-    await SinkChain([Binding("exec", sink, timeout_s=timeout_s)]).start(lambda _: FakeNode(directory))
+    await SinkChain([ConfiguredSink("exec", sink, timeout_s=timeout_s)]).start(lambda _: FakeNode(directory))
     return await deliver(sink, mail, **envelope)
 
 
@@ -243,7 +243,7 @@ async def test_a_program_is_not_started_with_little_time_left(tmp_path, monkeypa
 async def test_only_the_operator_gets_both_ends_of_the_standard_error_without_secrets(tmp_path):
     text = "{ echo DB_PASSWORD=hunter2; seq 50000; echo no postgresql://app:hunter2@db/app; } >&2; exit 69"
     sink = Exec([script(tmp_path, text)], mode="deliver")
-    await SinkChain([Binding("exec", sink)]).start(lambda _: FakeNode(tmp_path))
+    await SinkChain([ConfiguredSink("exec", sink)]).start(lambda _: FakeNode(tmp_path))
     (reply,) = await sink.deliver(await delivery_of("a@x"))
     assert reply.wire == b"550 5.3.0 the program ended with 69\r\n"
     assert reply.detail.startswith("DB_PASSWORD=*** 1 2 3")

@@ -17,8 +17,8 @@ from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks import mtahooks
 from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
 from smtp_edge.sinks.api import Disconnect
-from smtp_edge.sinks.engine.bindings import load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 
 MAIL = "Subject: one\r\nX-Same: a\r\nX-Same: b\r\n\r\n.dot\r\nbody Zürich ".encode() + b"\xff\r\n"
@@ -48,9 +48,9 @@ class Hook:
     ) -> Outcome:
         sink = MTAHooks(f"http://127.0.0.1:{self.port}/hook", **settings)
         sink.node = FakeNode(Path(), hostname="relay.test")
-        bindings = [Binding("hook", sink, timeout_s=limit_s, on_failure=on_failure)]
+        configured_sinks = [ConfiguredSink("hook", sink, timeout_s=limit_s, on_failure=on_failure)]
         who = Client("192.0.2.1", 4711, "", "client.test", user="sue", local_address="192.0.2.9", local_port=25)
-        return await ask(bindings, mail, recipients=("ann@a.test", "bob@b.test"), client=who)
+        return await ask(configured_sinks, mail, recipients=("ann@a.test", "bob@b.test"), client=who)
 
 
 @asynccontextmanager
@@ -284,10 +284,10 @@ async def test_each_stage_that_is_asked_for_is_asked_and_no_other(hook: Hook) ->
 
 
 def test_a_rule_may_use_what_the_stages_know() -> None:
-    def load(stages: list[str]) -> list[Binding]:
+    def load(stages: list[str]) -> list[ConfiguredSink]:
         settings = {"url": "https://filter.test/", "stages": stages}
         section = {"use": "mtahooks", "rule": "rcpt to=*@a.test", "with": settings}
-        return load_bindings([parse_section(SinkSettings, section)])
+        return load_sinks([parse_section(SinkSettings, section)])
 
     assert load(["rcpt", "data"])[0].handles("data")
     assert not load(["rcpt"])[0].handles("data")

@@ -14,7 +14,7 @@ from smtp_edge.cli import cli
 from smtp_edge.config.files.named_files import list_named_files
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
-from smtp_edge.sinks.engine.bindings import BUILT_IN
+from smtp_edge.sinks.engine.loading import BUILT_IN
 from tests.unit.smtp_edge.features.builtin_sinks.page import PAGE, PATH, SECTIONS
 
 REFERENCE = (PATH.parent / "reference-sinks.md").read_text("utf-8")

@@ -17,7 +17,7 @@ from smtp_edge.features.builtin_sinks.restrictions.lists import WORDS, parse_res
 from smtp_edge.features.builtin_sinks.restrictions.policy import build_request
 from smtp_edge.features.builtin_sinks.restrictions.sink import Restrictions
 from smtp_edge.sinks.api import Accept, Client, Envelope, Recipient, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.testing import CLIENT, Outcome, ask, running
 from tests.support.parts.listening import HOSTNAME, QUEUE, chain_of, open_listener
 from tests.support.servers.names import SERVFAIL, SILENT, Server, Table
@@ -234,7 +234,7 @@ async def test_the_lists_run_although_an_earlier_sink_has_accepted_the_sender() 
             return Accept()
 
     restrictions = Restrictions(recipient=["static:HOLD"], dns_servers=["127.0.0.1:9"])
-    outcome = await ask([Binding("first", Accepting()), Binding("second", restrictions)], MAIL)
+    outcome = await ask([ConfiguredSink("first", Accepting()), ConfiguredSink("second", restrictions)], MAIL)
     assert outcome.held == (("recipient@example.org", "held by a table"),)
 
 
@@ -262,7 +262,7 @@ async def test_an_abandoned_message_leaves_no_action(tmp_path: Path, action: str
             return Accept() if f"RCPT {self.count}" in skipped else None
 
     restrictions = Restrictions(recipient=[inline(f"trap@ = {action}")], dns_servers=["127.0.0.1:9"])
-    chain = SinkChain([Binding("first", Accepting()), Binding("second", restrictions)])
+    chain = SinkChain([ConfiguredSink("first", Accepting()), ConfiguredSink("second", restrictions)])
     await chain.start()
     async with open_listener(tmp_path, SharedListenerOptions(HOSTNAME, QUEUE, sinks=chain)) as door:
         client = await door.client()

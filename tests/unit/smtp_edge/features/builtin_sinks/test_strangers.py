@@ -20,8 +20,8 @@ from smtp_edge.features.builtin_sinks.lists.sink import Lists
 from smtp_edge.features.builtin_sinks.maildir.sink import Maildir
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Accept, Message, Sink
-from smtp_edge.sinks.engine.bindings import BUILT_IN, find_class
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
+from smtp_edge.sinks.engine.loading import BUILT_IN, find_class
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.testing import FakeNode, ask, deliver, expand, running
 from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import write
@@ -72,9 +72,11 @@ class Accepting(Sink):
 async def test_a_forged_author_is_marked_even_if_the_signer_is_not_asked(tmp_path: Path, case: str) -> None:
     signer = build_signer(tmp_path, "originated" if case == "only originated" else "submitted")
     rule = parse_rule("listener=submission" if case == "other listener" else "", events=["data"])
-    earlier = [Binding("first", Accepting(), priority=1)] if case == "accepted earlier" else []
+    earlier = [ConfiguredSink("first", Accepting(), priority=1)] if case == "accepted earlier" else []
     decoy = b"X-smtpmesh-Stranger: from=other@example.org\r\n"
-    outcome = await ask([*earlier, Binding("dkim", signer, rule)], decoy + mail_from("CEO@example.org"), stranger=True)
+    outcome = await ask(
+        [*earlier, ConfiguredSink("dkim", signer, rule)], decoy + mail_from("CEO@example.org"), stranger=True
+    )
     assert outcome.content == b"X-smtpmesh-Stranger: from=ceo@example.org\r\n" + decoy + mail_from("CEO@example.org")
 
 

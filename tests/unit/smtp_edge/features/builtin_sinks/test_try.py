@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from smtp_edge.cli import cli
-from smtp_edge.sinks.engine.bindings import BUILT_IN
+from smtp_edge.sinks.engine.loading import BUILT_IN
 
 NOT_ASKED = "not called before messages are queued; {} handles: {}\n"
 TABLES = 'tables={{ parts = {{ key = "id", columns = {{ id = "integer" }} }} }}'

@@ -16,8 +16,8 @@ from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, KnownRequest
 from smtp_edge.core.queue.folder.layout import DATABASE
 from smtp_edge.core.queue.sql.store import DatabaseStore
+from smtp_edge.core.queue.sql.writing.adoption import count_adoptions, list_transfers, read_messages
 from smtp_edge.core.queue.sql.writing.requests import build_token
-from smtp_edge.core.queue.sql.writing.transfer import count_adoptions, list_transfers, read_messages
 from smtp_edge.core.queue.sqlite.shrink import LOOK_S, STEP_S
 from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData

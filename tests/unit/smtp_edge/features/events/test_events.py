@@ -29,7 +29,7 @@ ANN, BOB = Recipient("ann@example.net"), Recipient("bob@example.net")
 
 def make_entry(queue_id="q"):
     envelope = Envelope("s@example.org", (ANN, BOB))
-    return QueueEntry(queue_id, AT, AT, envelope, MailData(0, inline=b""), origin="n/first")
+    return QueueEntry(queue_id, AT, AT, envelope, MailData(0, inline=b""), global_id="n/first")
 
 
 def encode_event(event, entry, at=AT):

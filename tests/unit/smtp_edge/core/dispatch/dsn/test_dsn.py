@@ -45,7 +45,7 @@ def test_failure_goes_to_the_sender_from_nobody() -> None:
     (delivery,) = new.deliveries
     assert (delivery.class_id, delivery.state) == ("expand:", DeliveryState.QUEUED)
     assert delivery.transfer_token == f"{NODE}/0ABCdefGHI99/0"
-    assert new.entry.origin == f"{NODE}/0ABCdefGHI99"
+    assert new.entry.global_id == f"{NODE}/0ABCdefGHI99"
     assert new.entry.data.inline is not None
     assert new.entry.data.inline.startswith(new.entry.data.header)
     assert new.entry.data.inline.endswith(b"--\r\n")

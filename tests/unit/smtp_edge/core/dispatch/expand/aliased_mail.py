@@ -8,7 +8,7 @@ from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, accepted
 
 ROOT, OPS, GONE, NOREPLY = "root@relay.test", "ops@example.org", "gone@example.org", "noreply@example.org"
@@ -21,10 +21,13 @@ def refuse_gone(hop: str, job: DeliveryJob) -> AttemptResult:
     return accepted(hop, job)
 
 
-def bench_of(directory: Path, *sinks: Sink | Binding, hop: str = "host:a", **reporter: str) -> Bench:
+def bench_of(directory: Path, *sinks: Sink | ConfiguredSink, hop: str = "host:a", **reporter: str) -> Bench:
     bench = Bench(directory, route := Ordered(*filter(None, [hop])))
-    bindings = [sink if isinstance(sink, Binding) else Binding(type(sink).__name__, sink) for sink in (*sinks, route)]
-    bench.configuration.sinks = SinkChain(bindings)
+    configured_sinks = [
+        sink if isinstance(sink, ConfiguredSink) else ConfiguredSink(type(sink).__name__, sink)
+        for sink in (*sinks, route)
+    ]
+    bench.configuration.sinks = SinkChain(configured_sinks)
     bench.reporting = replace(bench.reporting, reporter=replace(bench.reporting.reporter, **reporter))
     bench.reload()
     bench.client.answer = refuse_gone

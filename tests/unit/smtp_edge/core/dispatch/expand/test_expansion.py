@@ -14,14 +14,14 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.accept import acceptor
 from smtp_edge.core.dispatch.expand import expansion
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.history_lines import ExpansionLine
+from smtp_edge.core.queue.history_events import ExpansionDetail
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Notify, Original, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Expansion, Mail, Message, ServerOut, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
-from smtp_edge.sinks.engine.rules import BindingRule, parse_rule
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
+from smtp_edge.sinks.engine.rules import SinkRule, parse_rule
 from tests.unit.smtp_edge.core.dispatch.fakes import NODE, Bench, Ordered, accepted, idle, message
 from tests.waiting import until
 
@@ -49,8 +49,8 @@ class Table(Sink):
 def bench_of(directory: Path, sink: Sink, rule: str = "rcpt to=*@example.org", *, cut_through: bool = False) -> Bench:
     route = Ordered("host:a")
     bench = Bench(directory, route, connections_max=100, active_max=1000, cut_through=cut_through)
-    bound: BindingRule = parse_rule(rule, events=["expand"])
-    bench.configuration.sinks = SinkChain([Binding("lists", sink, bound), Binding("route", route)])
+    bound: SinkRule = parse_rule(rule, events=["expand"])
+    bench.configuration.sinks = SinkChain([ConfiguredSink("lists", sink, bound), ConfiguredSink("route", route)])
     return bench
 
 
@@ -71,7 +71,7 @@ async def test_an_alias_is_replaced_under_the_old_reverse_path_with_its_wishes(t
         history = await bench.store.history("Q00000000001")
         assert history is not None
         (note,) = [note for note in history.notes if note.event == "expanded"]
-        assert ExpansionLine.read(note.detail)[:2] == ("by lists", 2)
+        assert ExpansionDetail.read(note.detail)[:2] == ("by lists", 2)
         assert note.expanded_to
 
 
@@ -180,8 +180,8 @@ async def test_mail_that_begins_here_is_signed_and_an_alias_is_not(tmp_path: Pat
     note = Mail("owner@example.org", to(EVE), b"Subject: note\r\n\r\n.\r\n")
     table = Table({LIST: Expansion(to(BOB), sender=BOUNCES, also=(note,)), ANN: Expansion(to("ann@o.test"))})
     async with bench_of(tmp_path, table) as bench:
-        bindings = [*bench.configuration.sinks.bindings, Binding("signer", Signer())]
-        bench.configuration.sinks = SinkChain(bindings)
+        configured_sinks = [*bench.configuration.sinks.configured_sinks, ConfiguredSink("signer", Signer())]
+        bench.configuration.sinks = SinkChain(configured_sinks)
         no = Reply(550, "no")
         bench.client.answer = lambda hop, job: AttemptResult(OutcomeKind.MESSAGE_REFUSED, (no,), no)
         await bench.acceptor.accept(message("x@o.test"))

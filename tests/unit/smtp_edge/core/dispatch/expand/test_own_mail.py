@@ -19,7 +19,7 @@ from smtp_edge.features.builtin_sinks.dkim import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Expansion, LookupFailed, Mail, Message, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from tests.unit.smtp_edge.control.queue_orders import order
@@ -149,7 +149,9 @@ async def test_the_mail_of_a_sink_is_rewritten_before_its_aliases_are_expanded(t
 
 @pytest.mark.parametrize(("rule", "sender"), [("listener=inbound", ROOT), ("listener=sendmail", NOREPLY)])
 async def test_own_mail_counts_as_mail_from_sendmail(tmp_path: Path, rule: str, sender: str) -> None:
-    async with bench_of(tmp_path, Binding("rewrite", rewrite(), parse_rule(rule, events=["data"])), alias()) as bench:
+    async with bench_of(
+        tmp_path, ConfiguredSink("rewrite", rewrite(), parse_rule(rule, events=["data"])), alias()
+    ) as bench:
         await bench.acceptor.originate(NOTICE, "sink notice")
         await idle(bench)
     assert sent(bench) == [(sender, OPS)]
@@ -284,7 +286,7 @@ async def test_the_line_for_all_senders_spares_strangers(tmp_path: Path, strange
     sink = Rewrite(str(tmp_path / "table"), outgoing=outgoing, reply_to=True, strangers=strangers)
     content = b"From: cy@far.test\r\n\r\ntext\r\n"
     async with bench_of(tmp_path, sink, alias()) as bench:
-        hooks = SessionHooks(SinkChain([Binding("rewrite", sink)]))
+        hooks = SessionHooks(SinkChain([ConfiguredSink("rewrite", sink)]))
         received = replace(message(ROOT, sender="cy@far.test", body=content), stranger=stranger)
         await bench.acceptor.accept(await hooks.data(received, bench.acceptor.spool))
         await idle(bench)

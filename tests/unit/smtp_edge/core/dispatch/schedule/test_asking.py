@@ -9,7 +9,7 @@ import pytest
 from router.engine import RoutingEngine
 from smtp_edge.simulation import Mesh
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, message
 from tests.waiting import until
@@ -73,7 +73,7 @@ async def test_an_answer_for_the_whole_class_is_asked_for_once(tmp_path: Path) -
 
 async def test_another_sink_is_asked_about_each_message(tmp_path: Path) -> None:
     async with Bench(tmp_path, Full()) as bench:
-        bench.configuration.sinks = SinkChain([Binding("eve", OfEve()), Binding("full", Full())])
+        bench.configuration.sinks = SinkChain([ConfiguredSink("eve", OfEve()), ConfiguredSink("full", Full())])
         for sender in ("ann@example.net", "bob@example.net", "eve@example.net"):
             await bench.acceptor.accept(message(sender=sender))
         await until(lambda: bench.counters.relayed == 1)

@@ -10,7 +10,7 @@ from smtp_edge.base.tables.sockets import CONNECTIONS_MAX
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import each_recipient
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, idle, message
 from tests.waiting import until
 
@@ -67,12 +67,14 @@ async def test_trouble_with_one_recipient_spares_the_others(monkeypatch: pytest.
     monkeypatch.setattr(each_recipient, "STALL_S", 0.05)
     bad, *good = map(Recipient, [*list_addresses(1, trouble), *list_addresses(40, "one")])
     request = RouteRequest("Q1", "", (bad, *good), "default", 100, (), 0)
-    assert await SinkChain([Binding("table", ByName())]).route(request) == each_recipient.Divided([(bad,), (*good,)])
+    assert await SinkChain([ConfiguredSink("table", ByName())]).route(request) == each_recipient.Divided(
+        [(bad,), (*good,)]
+    )
 
 
 async def test_a_part_takes_its_answer_along_once() -> None:
     sink = ByName()
-    chain = SinkChain([Binding("table", sink)])
+    chain = SinkChain([ConfiguredSink("table", sink)])
     one, two = map(Recipient, list_addresses(1, "one", "two"))
     request = RouteRequest("Q1", "", (one, two), "default", 100, (), 0)
     await chain.route(request)
@@ -83,7 +85,7 @@ async def test_a_part_takes_its_answer_along_once() -> None:
 
 
 async def test_a_delivery_in_doubt_or_in_a_handover_stays_whole() -> None:
-    chain = SinkChain([Binding("table", ByName()), Binding("rest", Ordered("peer:b"))])
+    chain = SinkChain([ConfiguredSink("table", ByName()), ConfiguredSink("rest", Ordered("peer:b"))])
     request = RouteRequest("Q1", "", tuple(map(Recipient, list_addresses(1, "one", "two"))), "default", 100, (), 0)
     assert (await chain.route(replace(request, prefer="peer:c"))).answer == Route((NextHop("peer:c"),))
     assert (await chain.route(replace(request, hand_over=True))).answer == Route((NextHop("peer:b"),))

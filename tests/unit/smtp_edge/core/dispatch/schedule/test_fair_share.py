@@ -50,21 +50,21 @@ async def test_an_attempt_shows_its_hop_and_waiting_mail_its_reason(tmp_path: Pa
         for _ in range(3):
             await bench.acceptor.accept(message())
         await until(lambda: len(bench.client.attempts) == 1)
-        first, second, third = (bench.dispatcher.standing(f"Q{number:011d}", 0) for number in (1, 2, 3))
+        first, second, third = (bench.dispatcher.find_position(f"Q{number:011d}", 0) for number in (1, 2, 3))
         assert first is not None
         assert (first.stage, first.hop) == ("attempted", "host:a")
         assert second is not None
         assert (second.stage, second.reason) == ("waiting", "hold: no slot")
         assert third is not None
         assert third.reason == "hold: no slot, 1 before it"
-        assert bench.dispatcher.standing("Q99999999999", 0) is None
+        assert bench.dispatcher.find_position("Q99999999999", 0) is None
         bench.client.gate.set()
 
 
 async def test_mail_that_no_hop_takes_says_so(tmp_path: Path) -> None:
     async with Bench(tmp_path, ByClass()) as bench:
         await bench.acceptor.accept(message())
-        await until(lambda: (found := bench.dispatcher.standing("Q00000000001", 0)) and "no path" in found.reason)
+        await until(lambda: (found := bench.dispatcher.find_position("Q00000000001", 0)) and "no path" in found.reason)
 
 
 async def test_mail_that_backs_off_says_from_what_and_for_how_long(tmp_path: Path) -> None:
@@ -74,7 +74,7 @@ async def test_mail_that_backs_off_says_from_what_and_for_how_long(tmp_path: Pat
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bench.client.answer = answer
         await bench.acceptor.accept(message())
-        await until(lambda: (found := bench.dispatcher.standing("Q00000000001", 0)) and found.stage == "resting")
-        found = bench.dispatcher.standing("Q00000000001", 0)
+        await until(lambda: (found := bench.dispatcher.find_position("Q00000000001", 0)) and found.stage == "resting")
+        found = bench.dispatcher.find_position("Q00000000001", 0)
         assert found is not None
         assert found.reason == "backs off from host:a for 1 s"

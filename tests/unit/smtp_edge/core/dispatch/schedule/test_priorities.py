@@ -20,7 +20,7 @@ from smtp_edge.core.queue.route_selectors import RouteSelectors
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.envelope import Client, Origin, ReceivedMessage, Recipient, Transfer
 from smtp_edge.features.builtin_sinks.header_checks import HeaderChecks
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.mesh_router import build_query
 from smtp_edge.sinks.engine.session_hooks import SessionHooks
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
@@ -201,7 +201,7 @@ def test_a_condition_on_the_header_that_can_match_nothing_is_refused(written: st
 async def test_a_field_selects_its_route_although_a_sink_removes_it(
     tmp_path: Path, sink: HeaderChecks, route: str
 ) -> None:
-    hooks = SessionHooks(SinkChain([Binding("checks", sink)]))
+    hooks = SessionHooks(SinkChain([ConfiguredSink("checks", sink)]))
     edited = await hooks.data(submitted(field=b"Subject: hello\r\nPrecedence: bulk"), None)
     assert b"bulk" not in edited.data.header
     assert (await queued_as(tmp_path, TABLE, edited)).class_id == route

@@ -9,7 +9,7 @@ import pytest
 
 from router.decision import OutcomeKind
 from router.priority import NORMAL
-from smtp_edge.core.dispatch import lines
+from smtp_edge.core.dispatch import subqueues
 from smtp_edge.core.dispatch.class_queues import ClassQueue
 from smtp_edge.core.dispatch.schedule import retries, sweeper
 from smtp_edge.core.dispatch.schedule.retries import LIMIT_MAX, RetryLimits, RetryTurns
@@ -161,7 +161,7 @@ async def test_a_retry_that_waits_long_for_its_turn_is_attempted(
 ) -> None:
     monkeypatch.setattr(retries, "TURN_S", 0.2)
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.01)
-    monkeypatch.setattr(lines, "STALLED_S", 0.05)
+    monkeypatch.setattr(subqueues, "STALLED_S", 0.05)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bench.client.answer = lambda hop, job: DEFERRED
         await bench.acceptor.accept(message())

@@ -15,7 +15,7 @@ from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.envelope import Transfer
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.waiting import until
@@ -44,8 +44,8 @@ def list_sent(bench: Bench) -> list[tuple[str, list[str]]]:
 @pytest.mark.parametrize("cut_through", [False, True])
 async def test_a_route_sink_takes_only_the_recipients_of_its_rule(tmp_path: Path, cut_through: bool) -> None:
     async with Bench(tmp_path, Ordered("host:old"), cut_through=cut_through) as bench:
-        moved = Binding("moved", Ordered("host:new"), parse_rule("rcpt to=bob@example.org", events=["route"]))
-        bench.configuration.sinks = SinkChain([moved, Binding("rest", bench.sink)])
+        moved = ConfiguredSink("moved", Ordered("host:new"), parse_rule("rcpt to=bob@example.org", events=["route"]))
+        bench.configuration.sinks = SinkChain([moved, ConfiguredSink("rest", bench.sink)])
         reply = await bench.acceptor.accept(message("ann@example.org", "bob@example.org", "eve@example.org"))
         await until(lambda: len(bench.client.attempts) == 2)
         assert reply.code == 250
@@ -67,7 +67,7 @@ class Migrated(Sink):
 
 async def test_a_route_sink_can_ask_for_one_recipient_at_a_time(tmp_path: Path) -> None:
     async with Bench(tmp_path, Ordered("host:old")) as bench:
-        bench.configuration.sinks = SinkChain([Binding("moved", Migrated()), Binding("rest", bench.sink)])
+        bench.configuration.sinks = SinkChain([ConfiguredSink("moved", Migrated()), ConfiguredSink("rest", bench.sink)])
         await bench.acceptor.accept(message("ann@example.org", "bob@example.org"))
         await until(lambda: len(bench.client.attempts) == 2)
         assert list_sent(bench) == [("host:new", ["bob@example.org"]), ("host:old", ["ann@example.org"])]

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.base.monitoring.causes import Cause
-from smtp_edge.core.dispatch import lines
+from smtp_edge.core.dispatch import subqueues
 from smtp_edge.core.dispatch.schedule import sink_chooser
 from smtp_edge.core.dispatch.settle import faults
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.sinks.api import NextHop, Route, RouteRequest, Sink, Unreachable
 from smtp_edge.sinks.engine import chain
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.rules import parse_rule
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.waiting import until
@@ -39,7 +39,7 @@ class Slow(Sink):
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "core.dispatch.schedule.sweeper.SWEEP_S",
-        "core.dispatch.lines.STALLED_S",
+        "core.dispatch.subqueues.STALLED_S",
         "control.health.stuck_mail.CHECK_S",
         "control.health.stuck_mail.PAUSE_MAX_S",
         "core.dispatch.fetch.DRY_S",
@@ -51,12 +51,14 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def bind(bench: Bench, sink: Sink, timeout_s: float | None = None) -> None:
     """Ask `sink` about the mail for `SLOW`, before the bench's own sink."""
-    slow = Binding("slow", sink, parse_rule(f"rcpt to={SLOW}", events=["route"]), timeout_s=timeout_s)
-    bench.configuration.sinks = SinkChain([slow, Binding("rest", bench.sink)])
+    slow = ConfiguredSink("slow", sink, parse_rule(f"rcpt to={SLOW}", events=["route"]), timeout_s=timeout_s)
+    bench.configuration.sinks = SinkChain([slow, ConfiguredSink("rest", bench.sink)])
 
 
 async def wait_set_aside(bench: Bench, queue_id: str = FIRST) -> None:
-    await until(lambda: (position := bench.dispatcher.standing(queue_id, 0)) is not None and position.reason == OPEN)
+    await until(
+        lambda: (position := bench.dispatcher.find_position(queue_id, 0)) is not None and position.reason == OPEN
+    )
 
 
 @pytest.mark.parametrize(("answer", "hop"), [(None, "host:a"), (Route((NextHop("host:b"),)), "host:b")])
@@ -70,7 +72,7 @@ async def test_an_answer_is_followed_however_many_sweeps_it_takes(
         bench.sink.hops = []
         await bench.acceptor.accept(message("ann@o.test"))
         await until(lambda: bench.counters.deferred > 0)  # a sweep has parked younger mail
-        monkeypatch.setattr(lines, "STALLED_S", 3600)
+        monkeypatch.setattr(subqueues, "STALLED_S", 3600)
         bench.sink.hops = ["host:a"]
         sink.gate.set()
         await until(lambda: bench.counters.relayed == 1)
@@ -79,7 +81,7 @@ async def test_an_answer_is_followed_however_many_sweeps_it_takes(
 
 
 async def test_other_mail_of_the_class_passes_open_questions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lines, "STALLED_S", 3600)
+    monkeypatch.setattr(subqueues, "STALLED_S", 3600)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bind(bench, sink := Slow())
         for address in [SLOW] * (8 + 1) + ["ann@example.org"]:
@@ -105,7 +107,7 @@ async def test_timeouts_count_as_failures_until_the_mail_is_held(
 async def test_a_late_answer_is_kept_while_the_mail_waits_for_a_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lines, "STALLED_S", 3600)
+    monkeypatch.setattr(subqueues, "STALLED_S", 3600)
     monkeypatch.setattr(sink_chooser, "REUSE_MIN_S", 3600)
     async with Bench(tmp_path, Ordered("host:a"), connections_max=1) as bench:
         bind(bench, sink := Slow())
@@ -141,7 +143,7 @@ async def test_mail_that_is_taken_out_during_a_question_is_not_sent(tmp_path: Pa
 async def test_mail_beyond_the_limit_of_open_questions_waits_on_disk_and_keeps_its_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lines, "STALLED_S", 3600)
+    monkeypatch.setattr(subqueues, "STALLED_S", 3600)
     monkeypatch.setattr(chain, "QUESTIONS_MAX", 1)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         bind(bench, Slow(), timeout_s=0)
@@ -181,11 +183,11 @@ async def test_a_sink_that_ignores_its_time_limit_has_failed(tmp_path: Path, mon
                 await self.gate.wait()
             await self.gate.wait()
 
-    monkeypatch.setattr(lines, "STALLED_S", 3600)
+    monkeypatch.setattr(subqueues, "STALLED_S", 3600)
     monkeypatch.setattr(sink_chooser, "GIVE_UP_AFTER_S", 0)
     async with Bench(tmp_path, Ordered("host:a")) as bench:
         sink = Stubborn()
-        bench.configuration.sinks = SinkChain([Binding("stubborn", sink, timeout_s=0)])
+        bench.configuration.sinks = SinkChain([ConfiguredSink("stubborn", sink, timeout_s=0)])
         await bench.acceptor.accept(message())
         await until(lambda: bench.counters.deferred == 1)
         sink.gate.set()

@@ -9,7 +9,7 @@ import pytest
 
 from router.policy import RouteRule, RouteTable
 from router.priority import Priority
-from smtp_edge.core.dispatch import lines
+from smtp_edge.core.dispatch import subqueues
 from smtp_edge.core.dispatch.schedule import blocked_queues, sweeper
 from smtp_edge.core.queue.entry import NewEntry
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message, refused
@@ -95,9 +95,9 @@ async def test_mail_that_waits_for_its_turn_counts_as_moving(tmp_path: Path) -> 
         gate.set()
         await until(lambda: len(bench.client.attempts) == 2)
         low = bench.dispatcher._queues.of_class("default")[-1]
-        (line,) = low.lines.values()
+        (subqueue,) = low.subqueues.values()
         bench.dispatcher._sweeper._note_shared_progress(later := bench.now() + 100)
-        assert (low.key.priority, line.progress_at) == (LOW, later)
+        assert (low.key.priority, subqueue.progress_at) == (LOW, later)
         bench.client.gate.set()
 
 
@@ -117,14 +117,14 @@ async def test_a_client_does_not_wait_for_a_hop_that_has_refused_the_connection(
 async def test_mail_for_a_busy_hop_that_a_sink_has_chosen_waits_for_its_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lines, "STALLED_S", 0)
+    monkeypatch.setattr(subqueues, "STALLED_S", 0)
     async with Bench(tmp_path, Ordered("host:h"), connections_max=1) as bench:
         bench.client.gate = asyncio.Event()
         for new in (build_new(), second := build_new()):
             bench.dispatcher.submit((await bench.store.put(new)).claims)
         await until(lambda: any(queue.has_waited for queue in bench.dispatcher._queues.all()))
         bench.dispatcher._sweeper._sweep(bench.now())
-        assert bench.dispatcher.standing(second.entry.queue_id, 0).reason == "hold: no slot"
+        assert bench.dispatcher.find_position(second.entry.queue_id, 0).reason == "hold: no slot"
         bench.client.gate.set()
         await until(lambda: bench.counters.relayed == 2)
         assert bench.counters.deferred == 0

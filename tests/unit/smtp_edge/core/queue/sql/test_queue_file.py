@@ -76,7 +76,7 @@ async def test_a_file_that_was_cut_off_adds_nothing(tmp_path: Path) -> None:
 async def test_a_page_of_an_export_ends_when_it_has_enough_mail_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("smtp_edge.core.queue.sql.writing.transfer.PAGE_BYTES", 500_000)
+    monkeypatch.setattr("smtp_edge.core.queue.sql.writing.adoption.PAGE_BYTES", 500_000)
     store = await open_local(tmp_path / "from")
     for _ in range(5):
         await store.put(build_new(data=await spooled(tmp_path / "from", 300_000)), claim=False)

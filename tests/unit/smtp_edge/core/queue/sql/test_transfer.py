@@ -8,8 +8,8 @@ import pytest
 from router.priority import NORMAL, Priority
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.search.selection import Selection
+from smtp_edge.core.queue.sql.writing.adoption import PAGE_BYTES, decode_data, list_transfers, split_pages
 from smtp_edge.core.queue.sql.writing.custody import read_custody, set_adoptions
-from smtp_edge.core.queue.sql.writing.transfer import PAGE_BYTES, decode_data, list_transfers, split_pages
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
 from smtp_edge.core.queue.ways import Way
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new, build_note

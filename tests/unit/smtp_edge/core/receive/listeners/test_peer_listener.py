@@ -20,7 +20,7 @@ from smtp_edge.base.smtp.peer_extension import (
     parse_credit,
     parse_transfer,
 )
-from smtp_edge.core.queue.history_lines import strip_credit
+from smtp_edge.core.queue.history_events import strip_credit
 from smtp_edge.envelope import Transfer
 from tests.support.parts.listening import build_identity, open_peer_listener
 from tests.waiting import LIMIT_S

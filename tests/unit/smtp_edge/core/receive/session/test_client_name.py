@@ -9,7 +9,7 @@ from smtp_edge.config.settings import DnsSettings
 from smtp_edge.core.receive.listeners.listener import SharedListenerOptions
 from smtp_edge.features.builtin_sinks.milter.macros import known_macros
 from smtp_edge.sinks.api import Reject, Sink
-from smtp_edge.sinks.engine.chain import Binding, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from tests.support.parts.listening import HOSTNAME, QUEUE, chain_of, open_listener
 from tests.support.servers.names import SERVFAIL, SILENT, Server, Table
 from tests.waiting import until
@@ -83,7 +83,7 @@ async def test_a_sink_knows_the_name_at_mail(tmp_path):
         async def mail(self, client, envelope):
             return Reject(f"hello {client.name}")
 
-    async with open_gateway(tmp_path, Table(RECORDS), SinkChain([Binding("echo", Echo())])) as door:
+    async with open_gateway(tmp_path, Table(RECORDS), SinkChain([ConfiguredSink("echo", Echo())])) as door:
         client = await connect(door, "192.0.2.1")
         assert (await client.say("MAIL FROM:<>")).endswith("hello good.test")
 

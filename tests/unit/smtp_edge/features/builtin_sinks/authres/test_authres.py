@@ -22,8 +22,8 @@ from smtp_edge.features.builtin_sinks.authres.signatures import find_body_keys, 
 from smtp_edge.features.builtin_sinks.authres.spf_check import check_spf
 from smtp_edge.features.builtin_sinks.authres.verify import MessageEvidence, find_authors
 from smtp_edge.features.builtin_sinks.sink_dns import SinkDns
-from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.message.fields import Field, make_field, split_header
 
 OURS = "mx.example.org"
@@ -271,7 +271,7 @@ def test_any_signatures_have_results(fields: list[tuple[bytes, bytes]]) -> None:
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
-        load_bindings([parse_section(SinkSettings, {"use": "authres", "with": settings})])
+        load_sinks([parse_section(SinkSettings, {"use": "authres", "with": settings})])
 
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -279,7 +279,7 @@ def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "publicsuffixlist", None)
     with pytest.raises(SinkError, match=re.escape(f"publicsuffixlist is not installed; {advise_extra('authres')}")):
-        load_bindings([parse_section(SinkSettings, {"use": "authres", "with": {}})])
+        load_sinks([parse_section(SinkSettings, {"use": "authres", "with": {}})])
 
 
 def test_an_author_is_not_taken_for_the_owner_of_a_similar_domain() -> None:

@@ -17,8 +17,8 @@ from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.milter.connection import parse_address
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.bindings import load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 from tests.unit.smtp_edge.features.builtin_sinks.milter.builders import milter, packet
 
@@ -76,7 +76,9 @@ async def filter_of(
 
 async def ask_with(*answers: bytes, to: bytes = b"E", mail: bytes = MAIL, steps: int = NO_STEPS) -> Outcome:
     async with filter_of({to: answers}, steps=steps) as (_, address):
-        return await ask([Binding("milter", milter(address), timeout_s=1)], mail, recipients=("a@x.test", "b@x.test"))
+        return await ask(
+            [ConfiguredSink("milter", milter(address), timeout_s=1)], mail, recipients=("a@x.test", "b@x.test")
+        )
 
 
 async def test_a_filter_gets_every_step_in_order() -> None:
@@ -244,9 +246,9 @@ async def test_the_body_of_protected_mail_is_replaced_as_the_settings_say(
 )
 async def test_a_mad_or_silent_filter_is_a_failure_and_nothing_of_it_stays(to: bytes, answers: list[bytes]) -> None:
     async with filter_of({to: answers}) as (_, address):
-        binding = Binding("milter", milter(address), timeout_s=0.3, on_failure="accept")
-        assert (await ask([binding], MAIL)).content == MAIL
-        failing = Binding("milter", milter(address), timeout_s=0.3)
+        configured = ConfiguredSink("milter", milter(address), timeout_s=0.3, on_failure="accept")
+        assert (await ask([configured], MAIL)).content == MAIL
+        failing = ConfiguredSink("milter", milter(address), timeout_s=0.3)
         assert (await ask([failing], MAIL)).reply == FAILED
 
 
@@ -263,7 +265,7 @@ async def test_a_filter_that_is_down_or_hangs_up_is_a_failure(tmp_path: Path) ->
 
 async def test_fields_that_only_the_filter_may_set_are_removed_when_it_fails_too(tmp_path: Path) -> None:
     sink = milter(f"unix:{tmp_path}/no", owns=["X-Spam"])
-    outcome = await ask([Binding("milter", sink, on_failure="accept")], b"X-Spam: no\r\n" + MAIL)
+    outcome = await ask([ConfiguredSink("milter", sink, on_failure="accept")], b"X-Spam: no\r\n" + MAIL)
     assert outcome.content == MAIL
 
 
@@ -294,14 +296,14 @@ def test_addresses_are_as_filters_and_postfix_have_them(text: str, address: obje
 )
 def test_settings_that_mean_nothing_are_refused(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
-        load_bindings([parse_section(SinkSettings, {"use": "milter", "with": settings})])
+        load_sinks([parse_section(SinkSettings, {"use": "milter", "with": settings})])
 
 
 def test_the_milter_sink_is_loaded_by_name_and_may_sign() -> None:
     settings = {"use": "milter", "with": {"address": "unix:/x", "signs": True}}
-    (binding,) = load_bindings([parse_section(SinkSettings, settings)])
-    assert isinstance(binding.sink, Sink)
-    assert binding.sink.signs
+    (configured,) = load_sinks([parse_section(SinkSettings, settings)])
+    assert isinstance(configured.sink, Sink)
+    assert configured.sink.signs
 
 
 @pytest.mark.parametrize(
@@ -315,11 +317,11 @@ def test_the_milter_sink_is_loaded_by_name_and_may_sign() -> None:
 )
 async def test_by_default_only_dkim_and_arc_give_way_and_one_refusal_is_a_finding(header, settings, is_replaced):
     async with filter_of({b"E": [packet(b"b", b"new\r\n"), packet(b"c")]}) as (_, address):
-        binding = Binding("spam", Milter(address, **settings))
-        binding.sink.node = FakeNode(Path(), hostname="relay.test")
-        outcome = await ask([binding], header + b"\r\nold\r\n")
-        await ask([binding], b"Subject: unsigned\r\n\r\nold\r\n")
+        configured = ConfiguredSink("spam", Milter(address, **settings))
+        configured.sink.node = FakeNode(Path(), hostname="relay.test")
+        outcome = await ask([configured], header + b"\r\nold\r\n")
+        await ask([configured], b"Subject: unsigned\r\n\r\nold\r\n")
     now = asyncio.get_running_loop().time()
     assert outcome.content.startswith(b"X-smtpmesh-Modified: body changed by a filter") is is_replaced
-    assert any('signed = "annotate"' in item.text for item in find_failing_sinks([binding], now)) is not is_replaced
-    assert not list(find_failing_sinks([binding], now + 7201))
+    assert any('signed = "annotate"' in item.text for item in find_failing_sinks([configured], now)) is not is_replaced
+    assert not list(find_failing_sinks([configured], now + 7201))

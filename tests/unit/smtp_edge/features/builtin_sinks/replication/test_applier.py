@@ -14,7 +14,7 @@ from smtp_edge.features.builtin_sinks.replication.applier import APPLIED, LATER,
 from smtp_edge.features.builtin_sinks.replication.table_changes import build_message
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
-from smtp_edge.sinks.engine.chain import Binding
+from smtp_edge.sinks.engine.chain import ConfiguredSink
 from tests.support.servers.postgresql import PostgreSQL
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import build_delivery
 from tests.unit.smtp_edge.features.builtin_sinks.places import SECRET_FILE, TABLES, Place, make_postgresql
@@ -213,7 +213,7 @@ def test_without_asyncpg_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> 
 
 async def test_health_names_the_table_and_the_error_until_the_change_is_applied(applier, place):
     def list_findings():
-        return [finding.text for finding in find_failing_sinks([Binding("apply", applier)], 0)]
+        return [finding.text for finding in find_failing_sinks([ConfiguredSink("apply", applier)], 0)]
 
     place.query("ALTER TABLE parts RENAME good TO fine")
     await apply(applier, part(7, 1, name="bolt", good=True), key="waits")

@@ -244,14 +244,14 @@ def test_a_setting_that_means_nothing_is_named(settings: dict[str, object], reas
 
 def test_applier_and_sender_are_made_by_their_names() -> None:
     from smtp_edge.config.settings import SinkSettings
-    from smtp_edge.sinks.engine.bindings import load_bindings
+    from smtp_edge.sinks.engine.loading import load_sinks
 
     common = {"database": "sqlite:/nowhere/x.db", "tables": TABLES, "secret_file": SECRET_FILE}
     sections = [
         parse_section(SinkSettings, {"use": "applier", "with": common}),
         parse_section(SinkSettings, {"use": "replicate", "with": common | {"to": TO, "sender": SENDER}}),
     ]
-    assert [type(binding.sink) for binding in load_bindings(sections)] == [Applier, Replicate]
+    assert [type(configured.sink) for configured in load_sinks(sections)] == [Applier, Replicate]
 
 
 async def copy_changes(source, target, schema, columns, statements, batch_max=100):

@@ -14,8 +14,8 @@ from smtp_edge.config.values.section import parse_section
 from smtp_edge.features.builtin_sinks import archive
 from smtp_edge.features.builtin_sinks.archive import Archive
 from smtp_edge.sinks.api import Sink
-from smtp_edge.sinks.engine.bindings import load_bindings
-from smtp_edge.sinks.engine.chain import Binding, SinkError
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.testing import Outcome, ask
 
 MAIL = b"Subject: x\r\n\r\nhello\r\n.dot\r\n"
@@ -29,8 +29,8 @@ def files(folder: Path) -> list[Path]:
 
 
 async def keep(sink: Sink, policy: str = "tempfail", sender: str = "sue@example.net", mail: bytes = MAIL) -> Outcome:
-    binding = Binding("archive", sink, timeout_s=5, on_failure=policy)
-    return await ask([binding], mail, sender=sender, recipients=("ann@a.test", "bob@b.test"))
+    configured = ConfiguredSink("archive", sink, timeout_s=5, on_failure=policy)
+    return await ask([configured], mail, sender=sender, recipients=("ann@a.test", "bob@b.test"))
 
 
 async def test_a_blind_recipient_is_added_and_nothing_else() -> None:
@@ -144,8 +144,8 @@ async def test_a_disk_that_hangs_holds_its_own_threads_only(tmp_path: Path, monk
 
     monkeypatch.setattr(archive.os, "fsync", fsync)
     sink = Archive(folder=str(tmp_path), now=lambda: AT)
-    binding = Binding("archive", sink, timeout_s=0.1, on_failure="tempfail")
-    assert (await ask([binding], MAIL)).reply == FAILED
+    configured = ConfiguredSink("archive", sink, timeout_s=0.1, on_failure="tempfail")
+    assert (await ask([configured], MAIL)).reply == FAILED
     await asyncio.to_thread(well.set)
     hanging.set()
     for lane in sink._lanes:
@@ -171,7 +171,7 @@ async def test_a_folder_that_is_not_there_keeps_the_node_from_starting(tmp_path:
 )
 def test_settings_that_mean_nothing_are_named(settings: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=words):
-        load_bindings([parse_section(SinkSettings, {"use": "archive", "with": settings})])
+        load_sinks([parse_section(SinkSettings, {"use": "archive", "with": settings})])
 
 
 @pytest.mark.parametrize(

@@ -20,8 +20,8 @@ from smtp_edge.config.load import load_configuration
 from smtp_edge.features.builtin_sinks.webhook import Webhook, WebhookAnswer, build_id, decide, parse_url
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
-from smtp_edge.sinks.engine.bindings import load_bindings
 from smtp_edge.sinks.engine.chain import SinkError
+from smtp_edge.sinks.engine.loading import load_sinks
 from tests.closed_port import closed_port
 from tests.conftest import PEERS
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import RECEIVED, build_delivery
@@ -327,7 +327,7 @@ def test_plain_http_needs_the_key_that_its_refusal_names(tmp_path, monkeypatch, 
     def load(more):
         node = 'node.name = "a"\nsmart_host = [{ name = "s", host = "127.0.0.1" }]\nroute = [{ via = ["s"] }]\n'
         (tmp_path / "node.toml").write_text(f'{node}{section}\nurl = "http://my_app:3000"\n{more}')
-        return load_bindings(load_configuration(tmp_path / "node.toml", files=False)[0].sink)
+        return load_sinks(load_configuration(tmp_path / "node.toml", files=False)[0].sink)
 
     (tmp_path / "secret").write_bytes(SECRET)
     monkeypatch.chdir(tmp_path)

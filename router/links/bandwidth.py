@@ -1,11 +1,11 @@
 """Measures the line of one link from the progress of its uploads, and says whether it has room for a message.
 
-An upload *stands* if its packets are in the network for longer than TCP's slow start explains. The *bandwidth* is what
-passes while some upload stands. Until then it is unknown, so a distant or a slowly reading host is not taken for a
-narrow line.
+An upload *is queueing* if its packets are in the network for longer than TCP's slow start explains. The *bandwidth* is
+what passes while some upload is queueing. Until then it is unknown, so a distant or a slowly reading host is not taken
+for a narrow line.
 
     the bandwidth is   a message may begin while the unsent bytes ahead of it are at most
-    known              what the line carries in its horizon
+    known              what the line carries in its target delay
     unknown            what the line has been seen to carry in that time, or else a first allowance
 
 A host may limit each connection's rate, and so does a network that loses packets. So a full line now and then gets
@@ -20,36 +20,36 @@ from router.decay import decay
 from router.decision import Hop
 from router.uploads import SIZE_CLASS_COUNT, UPLOAD_BYTES_MIN, LineLoad, Progress, Upload, classify_size
 
-HORIZON_S = 1.0
-"""A line is full while its unsent bytes need longer than `HORIZON_S + HORIZON_ROUND_TRIPS * round trip`.
+TARGET_DELAY_S = 1.0
+"""A line is full while its unsent bytes need longer than `TARGET_DELAY_S + TARGET_ROUND_TRIPS * round trip`.
 
 With a higher value, more mail is caught on a narrow line, and reaches the next node later.
 """
-HORIZON_ROUND_TRIPS = 10
+TARGET_ROUND_TRIPS = 10
 """A message on a new connection needs about this many round trips, during which the line must have other work."""
 FIRST_BYTES = 500_000
 """The first allowance is `FIRST_BYTES + FIRST_BYTES_PER_S * round trip`. With more, a narrow line catches more mail."""
 FIRST_BYTES_PER_S = 25_000_000
 """A long line shows its bandwidth only after seconds, and until then gets what 200 Mbit/s hold in a round trip."""
-STANDING_MIN_S = 0.05
-"""An upload stands at the earliest after this time, which covers delayed acknowledgements."""
-STOPPED_HORIZONS = 3
-"""An upload without progress for this many horizons is left to the detectors of hangs, and holds back no other mail."""
+QUEUEING_MIN_S = 0.05
+"""An upload counts as queueing at the earliest after this time, which covers delayed acknowledgements."""
+STOPPED_DELAYS = 3
+"""An upload without progress for this many target delays is left to the hang detectors, and delays no other mail."""
 
 FIRST_SAMPLE_S = 0.5
-"""Uploads must stand for this long to show an unknown bandwidth. With less, a lost packet passes for a narrow line."""
+"""A first bandwidth needs uploads that queue for this long. With less, a lost packet passes for a narrow line."""
 SAMPLE_S = 1.0
 """The length of each further sample."""
 SAMPLE_WEIGHT = 0.5
 """The weight of a new sample in the bandwidth."""
-STANDING_SHARE_MIN = 0.8
-"""A sample counts if uploads have stood for this share of its time."""
+QUEUEING_SHARE_MIN = 0.8
+"""A sample counts if uploads have been queueing for this share of its time."""
 WIDER_FACTOR = 2.5
 """The bandwidth is unknown again if this many times as much passes. Acknowledgements come in lumps after a loss."""
 BANDWIDTH_KEPT_S = 600.0
 """A bandwidth is forgotten this long after its last sample, because a line that large mail avoids gets no new one."""
 MOVING_S = 2.0
-"""A line counts as moving for this long after a standing upload has made progress."""
+"""A line counts as moving for this long after a queueing upload has made progress."""
 JUST_MOVED_S = 0.4
 """The same time for decisions that must follow the end of an upload, or a cut, at once."""
 
@@ -67,10 +67,10 @@ class Sample:
 
     duration_s: float = 0.0
     passed_bytes: int = 0
-    standing_s: float = 0.0
-    """For how long any upload has stood."""
+    queueing_s: float = 0.0
+    """For how long any upload has been queueing."""
     upload_s: float = 0.0
-    """The sum of the times for which each upload has stood."""
+    """The sum of the times for which each upload has been queueing."""
 
 
 @dataclass(slots=True)
@@ -88,7 +88,7 @@ class Parallelism:
         return 2 * self.useful_count if is_trial else self.useful_count
 
     def observe(self, upload_count: float, bytes_per_s: float, now: float) -> None:
-        """Record the rate of the whole line while so many uploads have stood on average."""
+        """Record the rate of the whole line while so many uploads have been queueing on average."""
         each_bytes_per_s = bytes_per_s / upload_count
         ratio = upload_count / self.useful_count
         if ratio < 1.25:
@@ -112,15 +112,15 @@ class Line:
     measured_at: float = -math.inf
     """When the line was last seen to be full for a whole sample."""
     moved_at: float = -math.inf
-    """When a standing upload last made progress."""
+    """When a queueing upload last made progress."""
     round_trip_s: float = math.inf
     """The shortest round trip that has been seen."""
     bandwidth_alone: float = 0.0
     """The bandwidth when no other smart host's line was last in use; 0 if that is not known."""
-    rivals: frozenset[Hop] = frozenset()
+    shares_uplink_with: frozenset[Hop] = frozenset()
     """The smart hosts whose uploads take their bytes from this line, because they lie behind the same uplink."""
-    rivals_until: float = -math.inf
-    """When the rivals are forgotten, because the line may have become narrower for another reason."""
+    shares_uplink_until: float = -math.inf
+    """When the shared uplink is forgotten, because the line may have become narrower for another reason."""
     carried_bytes: int = 0
     """The mail data that has passed since the link was created."""
 
@@ -129,7 +129,7 @@ class Line:
     _proven_bytes_per_s: float = 0.0
     """The highest rate that has been seen while the bandwidth was unknown."""
     _is_slow: bool = False
-    """Whether the last report had an upload that stands or is read slowly."""
+    """Whether the last report had an upload that is queueing or is read slowly."""
     _is_read_slowly: bool = False
     _parallelism: Parallelism = field(default_factory=Parallelism)
     _sample: Sample = field(default_factory=Sample)
@@ -142,19 +142,19 @@ class Line:
     # -- what the router asks ------------------------------------------------------------------------------------------
 
     @property
-    def horizon_s(self) -> float:
+    def target_delay_s(self) -> float:
         """For how long the line should have work."""
-        return HORIZON_S + HORIZON_ROUND_TRIPS * self._known_round_trip_s
+        return TARGET_DELAY_S + TARGET_ROUND_TRIPS * self._known_round_trip_s
 
     @property
     def allowance_bytes(self) -> float:
         """How many unsent bytes may be ahead of a message that begins."""
         if self.bandwidth:
-            return self.horizon_s * self.bandwidth
+            return self.target_delay_s * self.bandwidth
         if self._is_read_slowly:  # the host limits the uploads, as the congestion window finds out
             return math.inf
         first_bytes = FIRST_BYTES + FIRST_BYTES_PER_S * self._known_round_trip_s
-        return max(first_bytes, self.horizon_s * self._proven_bytes_per_s)
+        return max(first_bytes, self.target_delay_s * self._proven_bytes_per_s)
 
     @property
     def waiting_bytes(self) -> int:
@@ -221,13 +221,13 @@ class Line:
 
     def observe(self, reports: Mapping[Upload, Progress], now: float) -> None:
         """Record the progress of the uploads. One without a report has not begun to send its mail data."""
-        standing_count = 0
+        queueing_count = 0
         for upload in self.uploads:
             if (progress := reports.get(upload)) is not None:
-                standing_count += self._follow(upload, progress, now)
+                queueing_count += self._follow(upload, progress, now)
         self._is_read_slowly = any(upload.is_read_slowly and upload.unsent_bytes for upload in self.uploads)
-        self._is_slow = standing_count > 0 or self._is_read_slowly
-        self._measure(standing_count, now)
+        self._is_slow = queueing_count > 0 or self._is_read_slowly
+        self._measure(queueing_count, now)
         self._waiting_bytes = [0] * SIZE_CLASS_COUNT
         for upload in self.uploads:
             self.uploads[upload] = upload.unsent_bytes if self._waits_for_line(upload, now) else 0
@@ -241,7 +241,7 @@ class Line:
     def forget_bandwidth(self) -> None:
         self.bandwidth = 0.0
         self.bandwidth_alone = 0.0
-        self.rivals_until = -math.inf
+        self.shares_uplink_until = -math.inf
         self._parallelism = Parallelism()
         self._sample = Sample()
 
@@ -259,10 +259,10 @@ class Line:
         return self._parallelism.count_allowed(now) - 1
 
     def _waits_for_line(self, upload: Upload, now: float) -> bool:
-        return not upload.is_read_slowly and now - upload.moved_at < STOPPED_HORIZONS * self.horizon_s
+        return not upload.is_read_slowly and now - upload.moved_at < STOPPED_DELAYS * self.target_delay_s
 
     def _follow(self, upload: Upload, progress: Progress, now: float) -> bool:
-        """Record the progress of one upload, and return True if it stands."""
+        """Record the progress of one upload, and return True if it is queueing."""
         self.round_trip_s = min(self.round_trip_s, progress.round_trip_s)
         # The unsent bytes grow if the attempt begins again at another address.
         passed_bytes = max(0, upload.unsent_bytes - progress.unsent_bytes)
@@ -272,16 +272,16 @@ class Line:
         elif self.bandwidth:  # the next node may only have been short of CPU for a moment
             upload.is_read_slowly = False
         slow_start_s = self._known_round_trip_s * (2 + math.log2(upload.size_bytes / UPLOAD_BYTES_MIN))
-        is_late = progress.sending_s > STANDING_MIN_S + slow_start_s
-        stands = progress.is_in_network and is_late and not upload.is_read_slowly
+        is_late = progress.sending_s > QUEUEING_MIN_S + slow_start_s
+        is_queueing = progress.is_in_network and is_late and not upload.is_read_slowly
         if passed_bytes:
             upload.moved_at = now
             self.note_carried(passed_bytes, now)
-            if stands:
+            if is_queueing:
                 self.moved_at = now
-        return stands
+        return is_queueing
 
-    def _measure(self, standing_count: int, now: float) -> None:
+    def _measure(self, queueing_count: int, now: float) -> None:
         """Add the time since the last call to the sample, and conclude what the sample shows."""
         duration_s = now - self._observed_at
         passed_bytes = self.carried_bytes - self._observed_bytes
@@ -290,20 +290,20 @@ class Line:
         sample = self._sample
         sample.duration_s += duration_s
         sample.passed_bytes += passed_bytes
-        sample.standing_s += duration_s if standing_count else 0.0
-        sample.upload_s += duration_s * standing_count
+        sample.queueing_s += duration_s if queueing_count else 0.0
+        sample.upload_s += duration_s * queueing_count
         if self.bandwidth:
-            self._revise_bandwidth(sample, now, is_standing=standing_count > 0)
+            self._revise_bandwidth(sample, now, is_queueing=queueing_count > 0)
             return
-        self._proven_bytes_per_s = max(self._proven_bytes_per_s, passed_bytes / max(duration_s, STANDING_MIN_S))
-        if not standing_count:
+        self._proven_bytes_per_s = max(self._proven_bytes_per_s, passed_bytes / max(duration_s, QUEUEING_MIN_S))
+        if not queueing_count:
             self._sample = Sample()
         elif sample.duration_s >= FIRST_SAMPLE_S:
             self._conclude(sample, now)
 
-    def _revise_bandwidth(self, sample: Sample, now: float, *, is_standing: bool) -> None:
+    def _revise_bandwidth(self, sample: Sample, now: float, *, is_queueing: bool) -> None:
         bytes_per_s = sample.passed_bytes / max(SAMPLE_S, sample.duration_s)
-        if bytes_per_s > WIDER_FACTOR * self.bandwidth and not is_standing:
+        if bytes_per_s > WIDER_FACTOR * self.bandwidth and not is_queueing:
             self.forget_bandwidth()
             self._proven_bytes_per_s = bytes_per_s
         elif sample.duration_s >= SAMPLE_S:
@@ -312,10 +312,10 @@ class Line:
     def _conclude(self, sample: Sample, now: float) -> None:
         """Begin a new sample, and take the rate of the last one as the bandwidth if the line was full and alive."""
         self._sample = Sample()
-        if not sample.passed_bytes or sample.standing_s < STANDING_SHARE_MIN * sample.duration_s:
+        if not sample.passed_bytes or sample.queueing_s < QUEUEING_SHARE_MIN * sample.duration_s:
             return
         bytes_per_s = sample.passed_bytes / sample.duration_s
         self.bandwidth += (bytes_per_s - self.bandwidth) * (SAMPLE_WEIGHT if self.bandwidth else 1.0)
         self._proven_bytes_per_s = self.bandwidth
         self.measured_at = now
-        self._parallelism.observe(sample.upload_s / sample.standing_s, bytes_per_s, now)
+        self._parallelism.observe(sample.upload_s / sample.queueing_s, bytes_per_s, now)

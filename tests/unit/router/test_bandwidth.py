@@ -5,7 +5,7 @@ import random
 import pytest
 
 from router.decision import AttemptOutcome, Hop, HopState, OutcomeKind
-from router.links.line import TRIAL_PAUSE_S, Line
+from router.links.bandwidth import TRIAL_PAUSE_S, Line
 from router.links.measured_link import build_link
 from router.settings import RouterSettings
 from router.uploads import LineLoad, Progress, join_loads, sum_by_class
@@ -50,7 +50,7 @@ class Network:
         return self.line.has_room(size_bytes, self.now, may_try_more=may_try_more)
 
 
-def test_half_a_second_of_a_standing_upload_shows_the_bandwidth():
+def test_half_a_second_of_a_queueing_upload_shows_the_bandwidth():
     network = Network(250_000)
     network.begin(4 * MB)
     network.run(0.4)

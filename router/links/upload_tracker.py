@@ -3,17 +3,17 @@
 from collections.abc import Mapping
 
 from router.decision import HopKind
-from router.links.line import BANDWIDTH_KEPT_S
+from router.links.bandwidth import BANDWIDTH_KEPT_S
 from router.links.measured_link import MeasuredLink
 from router.uploads import Progress, Upload
 
-RIVAL_SHARE = 0.7
+SHARED_UPLINK_RATIO = 0.7
 """Two smart hosts lie behind one uplink if the uploads to one leave the other less than this share of its bandwidth."""
-RIVALS_KEPT_S = 120.0
+SHARED_UPLINK_KEPT_S = 120.0
 """For how long that is believed. With a lower value, more mail overflows in vain to test it again."""
 
 
-class Lines:
+class UploadTracker:
     """Passes the uploads of one node to the lines of their links."""
 
     def __init__(self) -> None:
@@ -49,18 +49,20 @@ class Lines:
                 self.narrow[link] = None
         for link in self.busy:
             if link.line.measured_at == now and link.hop.kind is HopKind.SMART_HOST:
-                self._find_rivals(link, now)
+                self._detect_shared_uplink(link, now)
 
-    def _find_rivals(self, link: MeasuredLink, now: float) -> None:
+    def _detect_shared_uplink(self, link: MeasuredLink, now: float) -> None:
         """Compare the new bandwidth of a smart host's line with what it has had while the others were idle."""
         line = link.line
         hosts = [other for other in self.busy if other is not link and other.hop.kind is HopKind.SMART_HOST]
-        rivals = [other.hop for other in hosts if other.line.is_moving(now)]
-        if not rivals:
+        sending = [other.hop for other in hosts if other.line.is_moving(now)]
+        if not sending:
             line.bandwidth_alone = line.bandwidth
-        elif line.bandwidth < RIVAL_SHARE * line.bandwidth_alone:
-            line.rivals = line.rivals.union(rivals) if now < line.rivals_until else frozenset(rivals)
-            line.rivals_until = now + RIVALS_KEPT_S
+        elif line.bandwidth < SHARED_UPLINK_RATIO * line.bandwidth_alone:
+            line.shares_uplink_with = (
+                line.shares_uplink_with.union(sending) if now < line.shares_uplink_until else frozenset(sending)
+            )
+            line.shares_uplink_until = now + SHARED_UPLINK_KEPT_S
 
     def forget_old(self, now: float) -> None:
         """Forget the bandwidths that have not been measured for long."""

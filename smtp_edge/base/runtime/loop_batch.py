@@ -19,7 +19,7 @@ LULL_WAIT_S = 0.005
 """Work that has waited this long for a lull does not wait for a further turn."""
 
 
-class EndOfTurn:
+class LoopBatch:
     """Runs callbacks at the end of the current iteration of the event loop, before the loop polls for I/O again.
 
     Unlike with `call_soon`, that includes callbacks which are scheduled by such a callback.
@@ -82,9 +82,9 @@ class EndOfTurn:
 
 
 @lru_cache(maxsize=8)
-def end_of_turn(loop: asyncio.AbstractEventLoop) -> EndOfTurn:
-    """Return the shared `EndOfTurn` of an event loop, which runs callbacks at the end of the current iteration."""
-    return EndOfTurn(loop)
+def get_loop_batch(loop: asyncio.AbstractEventLoop) -> LoopBatch:
+    """Return the shared `LoopBatch` of an event loop, which runs callbacks at the end of the current iteration."""
+    return LoopBatch(loop)
 
 
 class Batch[T]:
@@ -97,7 +97,7 @@ class Batch[T]:
     def add(self, item: T) -> None:
         """Add an item. Call this on the event loop."""
         if not self._items:
-            end_of_turn(asyncio.get_running_loop()).call_in_lull(self.flush)
+            get_loop_batch(asyncio.get_running_loop()).call_in_lull(self.flush)
         self._items.append(item)
 
     def flush(self) -> None:

@@ -1,7 +1,7 @@
 """Loads the sinks that the configuration's `[[sink]]` sections name.
 
 For each section this module imports the sink's class, creates the sink with its settings, and compiles the rule that
-says when the sink runs. The result is called a binding. `smtp_edge.sinks.engine.chain` calls the bindings.
+says when the sink runs. `smtp_edge.sinks.engine.chain` calls the sinks.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from smtp_edge.config.text_files import drop_invisible
 from smtp_edge.config.values.arguments import keep_written, parse_arguments
 from smtp_edge.sinks.api import BEFORE_250, EVENTS, Sink
 from smtp_edge.sinks.engine.aiosmtpd_handler import HandlerSink, is_handler
-from smtp_edge.sinks.engine.chain import OWN_ADDRESS_EVENTS, TEMPFAIL, Binding, SinkError
+from smtp_edge.sinks.engine.chain import OWN_ADDRESS_EVENTS, TEMPFAIL, ConfiguredSink, SinkError
 from smtp_edge.sinks.engine.commands import check_sole, find_fault
 from smtp_edge.sinks.engine.file_modules import describe_sink_error, load_class
 from smtp_edge.sinks.engine.rules import RuleError, parse_rule
@@ -59,20 +59,20 @@ BUILT_IN = {
 """Maps the name of each built-in sink, as written in the setting `use`, to the import path of its class."""
 
 
-def load_bindings(sections: Sequence[SinkSettings]) -> list[Binding]:
-    """Create the sink of each [[sink]] section, and return it with its rule and options as a `Binding`.
+def load_sinks(sections: Sequence[SinkSettings]) -> list[ConfiguredSink]:
+    """Create the sink of each [[sink]] section, and return it with its rule and options.
 
     Raises SinkError with the name of the sink and what is wrong with it.
     """
-    bindings = []
+    configured_sinks = []
     for number, (section, name) in enumerate(zip(sections, sink_names(sections), strict=True)):
         try:
-            bindings.append(_load(section, name))
+            configured_sinks.append(_load(section, name))
         except (SinkError, RuleError) as error:
             raise SinkError(f"sink[{number}] ({name}): {error}") from None
-    _check_signers(bindings)
-    check_sole(bindings)
-    return bindings
+    _check_signers(configured_sinks)
+    check_sole(configured_sinks)
+    return configured_sinks
 
 
 def digest_of(sections: Sequence[SinkSettings]) -> str:
@@ -90,12 +90,15 @@ def digest_of(sections: Sequence[SinkSettings]) -> str:
     return hashlib.sha256(repr(bound).encode()).hexdigest()[:16]
 
 
-def check_exits(bindings: Sequence[Binding], hosts: Sequence[SmartHostSettings]) -> None:
+def check_exits(configured_sinks: Sequence[ConfiguredSink], hosts: Sequence[SmartHostSettings]) -> None:
     """Raise SinkError if a smart host's `sink` setting does not name a sink that has a `deliver` method."""
-    stores = [binding.name for binding in bindings if binding.handles("deliver")]
+    stores = [configured.name for configured in configured_sinks if configured.handles("deliver")]
     for host in hosts:
         if host.sink and host.sink not in stores:
-            if any(binding.name == host.sink and isinstance(binding.sink, HandlerSink) for binding in bindings):
+            if any(
+                configured.name == host.sink and isinstance(configured.sink, HandlerSink)
+                for configured in configured_sinks
+            ):
                 raise SinkError(
                     f"smart_host {host.name}: sink {host.sink} is an aiosmtpd handler; "
                     "add `final_delivery = true` to its `with` to have it deliver mail"
@@ -104,38 +107,38 @@ def check_exits(bindings: Sequence[Binding], hosts: Sequence[SmartHostSettings])
             raise SinkError(f"smart_host {host.name}: sink {host.sink} has no `deliver`; those that have: {others}")
 
 
-def check_alone(bindings: Sequence[Binding], worker_count: int) -> None:
+def check_alone(configured_sinks: Sequence[ConfiguredSink], worker_count: int) -> None:
     """Raise SinkError if the node has several workers and a sink needs to run in a single process."""
-    for binding in bindings:
-        if worker_count > 1 and binding.sink.alone:
+    for configured in configured_sinks:
+        if worker_count > 1 and configured.sink.alone:
             raise SinkError(
-                f"sink {binding.name} keeps its state in one process, and this node has {worker_count}: "
+                f"sink {configured.name} keeps its state in one process, and this node has {worker_count}: "
                 "set node.workers = 1, or bind the sink on a node of its own"
             )
 
 
-def _check_signers(bindings: Sequence[Binding]) -> None:
+def _check_signers(configured_sinks: Sequence[ConfiguredSink]) -> None:
     """Raise SinkError for a sink that could change a message after another has signed it."""
-    ordered = sorted(bindings, key=lambda item: item.priority)
+    ordered = sorted(configured_sinks, key=lambda item: item.priority)
     for event in ("data", "originate"):
         signer = ""
-        for binding in (item for item in ordered if item.handles(event)):
-            if binding.sink.signs:
-                signer = binding.name
+        for configured in (item for item in ordered if item.handles(event)):
+            if configured.sink.signs:
+                signer = configured.name
             elif signer:
                 raise SinkError(
-                    f"sink {binding.name} may change what {signer} has signed: "
+                    f"sink {configured.name} may change what {signer} has signed: "
                     f"give {signer} the highest priority number"
                 )
 
 
-def _load(section: SinkSettings, name: str) -> Binding:
+def _load(section: SinkSettings, name: str) -> ConfiguredSink:
     """Create the sink of one section, and check its events, rule and options. Raises SinkError or RuleError."""
     try:
         sink = _create(find_class(section.use), section.with_)
     except (Exception, SystemExit) as error:  # a sink's module and its constructor may raise anything
         raise SinkError(describe_sink_error(error)) from None
-    bare = Binding(name, sink)
+    bare = ConfiguredSink(name, sink)
     events = [event for event in EVENTS if bare.handles(event)]
     if not events:
         raise SinkError(f"it handles no event; there are: {', '.join(EVENTS)}")
@@ -150,7 +153,7 @@ def _load(section: SinkSettings, name: str) -> Binding:
             f"on_failure = {section.on_failure!r} is for sinks before the 250; when one after it fails, the mail waits"
         )
     timeout_s = _parse_timeout(section.timeout) if section.timeout else None
-    return Binding(name, sink, rule, section.priority, timeout_s, section.on_failure)
+    return ConfiguredSink(name, sink, rule, section.priority, timeout_s, section.on_failure)
 
 
 def _create(factory: type[Any], given: dict[str, Any]) -> Sink:

@@ -100,7 +100,7 @@ def read_taken(detail: str) -> list[str]:
 _REMARK = "; the sink adds: "
 
 
-class AttemptLine(NamedTuple):
+class AttemptDetail(NamedTuple):
     """How an attempt has ended."""
 
     kind: str
@@ -111,13 +111,13 @@ class AttemptLine(NamedTuple):
         return f"{self.kind} {self.circumstances}" if self.circumstances else str(self.kind)
 
     @classmethod
-    def read(cls, detail: str) -> AttemptLine:
+    def read(cls, detail: str) -> AttemptDetail:
         kind, _, circumstances = detail.partition(" ")
         return cls(kind, circumstances)
 
-    def add_remark(self, remark: str) -> AttemptLine:
+    def add_remark(self, remark: str) -> AttemptDetail:
         """Return the line with a sink's words for the operator, if there are any."""
-        return AttemptLine(self.kind, self.circumstances + _REMARK + remark) if remark else self
+        return AttemptDetail(self.kind, self.circumstances + _REMARK + remark) if remark else self
 
     @property
     def remark(self) -> str:
@@ -127,7 +127,7 @@ class AttemptLine(NamedTuple):
 _RECIPIENTS = re.compile(r'delivery (\d+) to ((?>"(?:[^"\\]|\\.)*+"|.)*?)(?: and (\d+) more)?: (.*)')
 
 
-class RecipientsLine(NamedTuple):
+class RecipientsDetail(NamedTuple):
     """Names those recipients of the delivery `copy` who have got one negative reply."""
 
     copy: int
@@ -145,7 +145,7 @@ class RecipientsLine(NamedTuple):
         return f"delivery {self.copy} to {self.describe()}"
 
     @classmethod
-    def read(cls, detail: str) -> RecipientsLine | None:
+    def read(cls, detail: str) -> RecipientsDetail | None:
         found = _RECIPIENTS.fullmatch(detail)
         if found is None:
             return None
@@ -154,7 +154,7 @@ class RecipientsLine(NamedTuple):
         return cls(int(copy), addresses, int(more or 0), *split_reading(reply))
 
 
-class NoticeLine(NamedTuple):
+class NoticeDetail(NamedTuple):
     """Names a bounce or another notice to the sender, with its actions (RFC 3464)."""
 
     queue_id: str
@@ -168,7 +168,7 @@ class NoticeLine(NamedTuple):
         return f"DSN {self.queue_id} {' '.join(self.actions)}"
 
     @classmethod
-    def read(cls, detail: str) -> NoticeLine | None:
+    def read(cls, detail: str) -> NoticeDetail | None:
         found = re.fullmatch(r"DSN (\S+) (.*)", detail)
         return cls(found[1], tuple(found[2].split())) if found else None
 
@@ -176,7 +176,7 @@ class NoticeLine(NamedTuple):
 _NO_MESSAGES = "nothing is sent on"
 
 
-class ExpansionLine(NamedTuple):
+class ExpansionDetail(NamedTuple):
     """Names the messages that have replaced a delivery."""
 
     cause: str
@@ -187,7 +187,7 @@ class ExpansionLine(NamedTuple):
         return f"{self.cause} to {self.recipient_count} recipients: {' '.join(self.queue_ids) or _NO_MESSAGES}"
 
     @classmethod
-    def read(cls, detail: str) -> ExpansionLine | None:
+    def read(cls, detail: str) -> ExpansionDetail | None:
         found = re.fullmatch(r"(.*) to (\d+) recipients: (.*)", detail)
         return cls(found[1], int(found[2]), tuple(found[3].removesuffix(_NO_MESSAGES).split())) if found else None
 
@@ -195,7 +195,7 @@ class ExpansionLine(NamedTuple):
 _OUTDATED = ", and held: the copy may be out of date"
 
 
-class AdoptionLine(NamedTuple):
+class AdoptionDetail(NamedTuple):
     """Names the dead node from which a message was taken over."""
 
     former_owner: str
@@ -205,6 +205,6 @@ class AdoptionLine(NamedTuple):
         return f"from {self.former_owner}{_OUTDATED if self.is_held else ''}"
 
     @classmethod
-    def read(cls, detail: str) -> AdoptionLine | None:
+    def read(cls, detail: str) -> AdoptionDetail | None:
         found = re.match(r"from ([^\s,]+)", detail)
         return cls(found[1], detail.endswith(_OUTDATED)) if found else None

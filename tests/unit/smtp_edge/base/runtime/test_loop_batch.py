@@ -2,12 +2,12 @@
 
 import asyncio
 
-from smtp_edge.base.runtime.end_of_turn import LULL_TURNS_MAX, LULL_WAIT_S, Batch, end_of_turn
+from smtp_edge.base.runtime.loop_batch import LULL_TURNS_MAX, LULL_WAIT_S, Batch, get_loop_batch
 
 
 async def test_a_callback_added_by_another_runs_in_the_same_turn() -> None:
     loop, done = asyncio.get_running_loop(), []
-    turn = end_of_turn(loop)
+    turn = get_loop_batch(loop)
 
     def first() -> None:
         loop.call_soon(done.append, "next turn")
@@ -23,7 +23,7 @@ async def test_a_callback_added_by_another_runs_in_the_same_turn() -> None:
 
 
 async def test_a_call_can_go_before_those_that_wait() -> None:
-    turn, done = end_of_turn(asyncio.get_running_loop()), []
+    turn, done = get_loop_batch(asyncio.get_running_loop()), []
     turn.call(lambda: turn.call(lambda: done.append("urgent"), first=True))
     turn.call(lambda: done.append("waiting"))
     await asyncio.sleep(0)
@@ -34,8 +34,8 @@ async def test_a_call_that_fails_is_reported_and_holds_up_no_other() -> None:
     loop, done, errors = asyncio.get_running_loop(), [], []
     loop.set_exception_handler(lambda _loop, context: errors.append(type(context["exception"])))
     for number in (1, 2):
-        end_of_turn(loop).call(lambda: 1 / 0)
-        end_of_turn(loop).call(lambda number=number: done.append(number))
+        get_loop_batch(loop).call(lambda: 1 / 0)
+        get_loop_batch(loop).call(lambda number=number: done.append(number))
         await asyncio.sleep(0)
     assert done == [1, 2]
     assert errors == [ZeroDivisionError] * 2
@@ -66,7 +66,7 @@ async def keep_busy(batch, turns, *, pause=lambda: None) -> None:
     """Add an item to the batch in each turn, beside other work."""
     for number in range(turns):
         batch.add(number)
-        end_of_turn(asyncio.get_running_loop()).call(lambda: None)
+        get_loop_batch(asyncio.get_running_loop()).call(lambda: None)
         pause()
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Bindings and rules: order, narrowing, failures that never drop mail, and errors that name the way out."""
+"""Sinks and their rules: order, narrowing, failures that never drop mail, and errors that name the way out."""
 
 import asyncio
 import threading
@@ -13,8 +13,8 @@ from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Recipient
 from smtp_edge.sinks.api import PRIORITY_MAX, Avoid, NextHop, Route, RouteRequest, Sink, Unreachable, offload
-from smtp_edge.sinks.engine.bindings import digest_of, load_bindings
-from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, Binding, SinkChain, SinkError, SinkTimeout
+from smtp_edge.sinks.engine.chain import FAILURE_RETRY_S, ConfiguredSink, SinkChain, SinkError, SinkTimeout
+from smtp_edge.sinks.engine.loading import digest_of, load_sinks
 from smtp_edge.sinks.engine.rules import MessageFacts, RuleError, parse_rule
 from smtp_edge.sinks.loop_watchdog import steps
 from tests.unit.smtp_edge.core.dispatch.fakes import Ordered
@@ -77,7 +77,7 @@ class Noted(Sink):
 
 async def test_one_that_does_not_start_stops_the_others_and_is_named() -> None:
     events: list[str] = []
-    chain = SinkChain([Binding("a", Noted("a", events)), Binding("b", Noted("b", events, "start"))])
+    chain = SinkChain([ConfiguredSink("a", Noted("a", events)), ConfiguredSink("b", Noted("b", events, "start"))])
     with pytest.raises(SinkError, match="sink b does not start: 'table'"):
         await chain.start()
     assert events == ["start a", "stop a"]
@@ -98,7 +98,7 @@ async def test_no_exception_of_a_sink_ends_the_node(error: type[BaseException]) 
         async def route(self, delivery: RouteRequest) -> None:
             raise error
 
-    chain = SinkChain([Binding("a", Raising())])
+    chain = SinkChain([ConfiguredSink("a", Raising())])
     try:
         answer = (await chain.route(RouteRequest("Q1", "", (), "default", 100, (), 0))).answer
         reason = "it ends the program" if error is SystemExit else describe_error(error())
@@ -113,14 +113,14 @@ async def test_no_exception_of_a_sink_ends_the_node(error: type[BaseException]) 
 
 async def test_a_failure_to_stop_does_not_keep_the_others_from_stopping() -> None:
     events: list[str] = []
-    await SinkChain([Binding("a", Noted("a", events)), Binding("b", Noted("b", events, "stop"))]).stop()
+    await SinkChain([ConfiguredSink("a", Noted("a", events)), ConfiguredSink("b", Noted("b", events, "stop"))]).stop()
     assert events == ["stop b", "stop a"]
 
 
 async def test_a_chain_that_retires_answers_what_it_was_asked_and_stops_then() -> None:
     events: list[str] = []
     sink = Noted("a", events)
-    chain = SinkChain([Binding("a", sink)])
+    chain = SinkChain([ConfiguredSink("a", sink)])
     asked = [asyncio.create_task(chain.route(request())) for _ in range(2)]
     await asyncio.sleep(0)
     retiring = asyncio.create_task(chain.retire())
@@ -135,30 +135,38 @@ async def test_a_chain_that_retires_answers_what_it_was_asked_and_stops_then() -
 
 
 async def test_the_lowest_priority_number_is_asked_first() -> None:
-    chain = SinkChain([Binding("late", Static("late"), priority=200), Binding("early", Static("early"), priority=100)])
+    chain = SinkChain(
+        [ConfiguredSink("late", Static("late"), priority=200), ConfiguredSink("early", Static("early"), priority=100)]
+    )
     assert (await chain.route(request())).answer == Route((NextHop("host:early"),))
 
 
 async def test_ties_are_asked_in_file_order() -> None:
-    chain = SinkChain([Binding("one", Static("one"), priority=5), Binding("two", Static("two"), priority=5)])
+    chain = SinkChain(
+        [ConfiguredSink("one", Static("one"), priority=5), ConfiguredSink("two", Static("two"), priority=5)]
+    )
     assert (await chain.route(request())).answer == Route((NextHop("host:one"),))
 
 
 async def test_none_passes_the_question_on() -> None:
-    chain = SinkChain([Binding("silent", Silent(), priority=1), Binding("static", Static("a"), priority=2)])
+    chain = SinkChain(
+        [ConfiguredSink("silent", Silent(), priority=1), ConfiguredSink("static", Static("a"), priority=2)]
+    )
     assert (await chain.route(request())).answer == Route((NextHop("host:a"),))
 
 
 async def test_a_binding_whose_rule_does_not_match_is_not_asked() -> None:
     rule = parse_rule("rcpt to=*@example.com", events=("route",))
-    chain = SinkChain([Binding("narrow", Static("narrow"), rule, 1), Binding("wide", Static("wide"), priority=2)])
+    chain = SinkChain(
+        [ConfiguredSink("narrow", Static("narrow"), rule, 1), ConfiguredSink("wide", Static("wide"), priority=2)]
+    )
     assert (await chain.route(request("ann@example.org"))).answer == Route((NextHop("host:wide"),))
     assert (await chain.route(request("ann@example.com"))).answer == Route((NextHop("host:narrow"),))
 
 
 @pytest.mark.parametrize("sink", [Broken(), Hanging(), Lying()])
 async def test_a_failing_sink_makes_mail_wait(sink: Sink) -> None:
-    answer = (await SinkChain([Binding("bad", sink, priority=1, timeout_s=0.01)]).route(request())).answer
+    answer = (await SinkChain([ConfiguredSink("bad", sink, priority=1, timeout_s=0.01)]).route(request())).answer
     assert isinstance(answer, Unreachable)
     assert (answer.for_good, answer.retry_in_s) == (False, FAILURE_RETRY_S)
 
@@ -171,9 +179,9 @@ async def test_mail_waits_if_no_route_sink_answers() -> None:
 
 def test_a_binding_is_loaded_by_module_and_class_with_its_settings() -> None:
     section = parse_section(SinkSettings, {"use": f"{HERE}:Static", "with": {"host": "a"}, "timeout": "500ms"})
-    (binding,) = load_bindings([section])
-    assert isinstance(binding.sink, Static)
-    assert (binding.sink.host, binding.timeout_s, binding.priority) == ("a", 0.5, 24575)
+    (configured,) = load_sinks([section])
+    assert isinstance(configured.sink, Static)
+    assert (configured.sink.host, configured.timeout_s, configured.priority) == ("a", 0.5, 24575)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +199,7 @@ def test_a_binding_is_loaded_by_module_and_class_with_its_settings() -> None:
 )
 def test_a_wrong_binding_is_named_with_the_way_out(section: dict[str, object], words: str) -> None:
     with pytest.raises(SinkError, match=r"^sink\[0\]") as caught:
-        load_bindings([parse_section(SinkSettings, section)])
+        load_sinks([parse_section(SinkSettings, section)])
     assert words in str(caught.value)
 
 
@@ -232,13 +240,15 @@ class Prunes(Sink):
 
 async def test_an_earlier_sink_prunes_what_a_later_one_may_choose() -> None:
     router = Ordered("host:a", "host:b")
-    chain = SinkChain([Binding("prune", Prunes("host:a")), Binding("router", router, priority=PRIORITY_MAX)])
+    chain = SinkChain(
+        [ConfiguredSink("prune", Prunes("host:a")), ConfiguredSink("router", router, priority=PRIORITY_MAX)]
+    )
     assert (await chain.route(request())).answer == Route((NextHop("host:b"),))
     assert router.requests[0].avoid == ("host:a",)
 
 
 async def test_an_invalid_hop_is_blamed_on_the_sink_that_returned_it() -> None:
-    chain = SinkChain([Binding("prune", Prunes("uplink-1")), Binding("router", Ordered("host:a"))])
+    chain = SinkChain([ConfiguredSink("prune", Prunes("uplink-1")), ConfiguredSink("router", Ordered("host:a"))])
     answer = (await chain.route(request())).answer
     assert isinstance(answer, Unreachable)
     assert answer.reason == "sink prune failed (see the log)"
@@ -251,10 +261,10 @@ async def test_a_sink_that_holds_the_loop_is_named_now_and_then() -> None:
             time.sleep(0.11)  # noqa: ASYNC251  (that is what it is about)
             return None
 
-    binding = Binding("blocking", Blocking())
+    configured = ConfiguredSink("blocking", Blocking())
     with structlog.testing.capture_logs() as logs:
         for _ in range(2):
-            await SinkChain([binding]).route(request())
+            await SinkChain([configured]).route(request())
     (line,) = [line for line in logs if line["event"] == "sink.held_loop"]
     assert line["sink"] == "blocking"
     assert line["took_s"] >= 0.1
@@ -294,7 +304,7 @@ async def test_a_sink_that_swallows_cancellations_still_times_out(caught: type, 
                 waits_ended.append(await asyncio.sleep(5))
 
     with pytest.raises(SinkTimeout):
-        await Binding("stubborn", Silent(), timeout_s=0.01).ask("route", question(), Route)
+        await ConfiguredSink("stubborn", Silent(), timeout_s=0.01).ask("route", question(), Route)
     assert (waits_ended, asyncio.current_task().cancelling()) == ([], 0)
 
 
@@ -309,7 +319,7 @@ async def test_a_sink_times_out_although_its_own_task_swallows_cancellations(spa
 
     child = spawn(retry())
     with pytest.raises(SinkTimeout):
-        await Binding("stubborn", Silent(), timeout_s=0.01).ask("route", child, Route)
+        await ConfiguredSink("stubborn", Silent(), timeout_s=0.01).ask("route", child, Route)
     assert (child.done(), asyncio.current_task().cancelling()) == (False, 0)
     while child.cancel():
         await asyncio.wait([child], timeout=0.01)
@@ -330,7 +340,7 @@ async def test_a_sink_gets_the_result_the_error_and_the_cancellation_of_its_own_
         assert sleeper.cancelled()
         return await asyncio.create_task(asyncio.sleep(0, "answer"))
 
-    assert await Binding("busy", Silent()).ask("route", question(), str) == "answer"
+    assert await ConfiguredSink("busy", Silent()).ask("route", question(), str) == "answer"
 
 
 async def test_blocking_work_has_threads_of_its_own() -> None:

@@ -1,7 +1,7 @@
-"""Defines the lines in which deliveries wait in memory. This module does no I/O.
+"""Defines the subqueues in which deliveries wait in memory. This module does no I/O.
 
-Deliveries that need the same thing share a line. If its first delivery cannot leave, neither can the others, so the
-scheduler asks only about that one. Mail that needs something else is in another line, and does not wait for it.
+Deliveries that need the same thing share a subqueue. If its first delivery cannot leave, neither can the others, so the
+scheduler asks only about that one. Mail that needs something else is in another subqueue, and does not wait for it.
 """
 
 import zlib
@@ -12,11 +12,11 @@ from operator import attrgetter
 
 from router.value import value
 from smtp_edge.core.dispatch.waiting_delivery import Constraints, WaitingDelivery
-from smtp_edge.core.queue.fair_share import LINES_COUNT, find_sender
+from smtp_edge.core.queue.fair_share import SUBQUEUES_COUNT, find_sender
 from smtp_edge.sinks.engine.blocked import Blocked
 
 STALLED_S = 5.0
-"""A line has stalled if it has made no progress for this long. With more, blocked mail leaves memory later."""
+"""A subqueue has stalled if it has made no progress for this long. With more, blocked mail leaves memory later."""
 _PLACE = attrgetter("round", "follows_own_mail")
 
 
@@ -50,17 +50,19 @@ class Need:
 
     @property
     def is_backing_off(self) -> bool:
-        """Whether the mail avoids a hop or waits for one that may have it. Both end soon, and then it changes lines."""
+        """Whether the mail avoids a hop or waits for one that may have it. Both end soon, and its need then changes."""
         return bool(self.constraints.avoid or self.constraints.in_doubt_at)
 
     @property
     def number(self) -> int:
         """The number under which such mail waits on disk. It is above 0, and the same after a restart."""
-        return 1 + (zlib.crc32(ascii((self.hops, self.closed, self.awaits)).encode()) + self.size_class) % LINES_COUNT
+        return (
+            1 + (zlib.crc32(ascii((self.hops, self.closed, self.awaits)).encode()) + self.size_class) % SUBQUEUES_COUNT
+        )
 
 
 @dataclass(slots=True, eq=False)
-class Line:
+class Subqueue:
     """Deliveries that need the same thing, with the reason why they wait.
 
     They are sorted by rounds, in each of which every sender has one delivery, so that a new sender's mail is sent after
@@ -73,17 +75,17 @@ class Line:
     blocked: Blocked
     """The last answer about one of the deliveries."""
     progress_at: float
-    """The monotonic time at which the line last moved, or since which its first delivery has waited."""
+    """The monotonic time at which the subqueue last moved, or since which its first delivery has waited."""
     deliveries: deque[WaitingDelivery] = field(default_factory=deque)
     extends_to_disk: bool = False
-    """True if the line has a share of memory of its own, beyond which it continues on disk (`schedule.spill`)."""
+    """True if the subqueue has a share of memory of its own, beyond which it continues on disk (`schedule.spill`)."""
     round: int = 0
     """The latest round from which a delivery was attempted."""
     _last_rounds: dict[int, int] = field(default_factory=dict)
     """The round of each sender's last delivery."""
 
     def add(self, new: WaitingDelivery) -> None:
-        """Insert a delivery so that senders take turns: each round of the line has one message of each sender."""
+        """Insert a delivery so that senders take turns: each round of the subqueue has one message of each sender."""
         deliveries = self.deliveries
         sender = find_sender(new.claim.delivery.lane)
         if len(self._last_rounds) > 2 * len(deliveries):  # most of the senders have left
@@ -104,7 +106,7 @@ class Line:
         self.deliveries.appendleft(waiting)
 
     def remove(self, waiting: WaitingDelivery) -> None:
-        """Remove a delivery. If it is the last in the line, its sender gets back that turn (round) of fair queueing."""
+        """Remove a delivery. If it is the last one, its sender gets back that turn (round) of fair queueing."""
         if waiting is not self.deliveries[-1]:
             self.deliveries.remove(waiting)
             return
@@ -116,7 +118,7 @@ class Line:
         self._last_rounds = {find_sender(waiting.claim.delivery.lane): waiting.round for waiting in self.deliveries}
 
     def has_sender_of(self, other: WaitingDelivery) -> bool:
-        """Return True if the sender of another delivery may have mail in this line."""
+        """Return True if the sender of another delivery may have mail in this subqueue."""
         return self._last_rounds.get(find_sender(other.claim.delivery.lane), 0) >= self.deliveries[0].round
 
     def has_stalled(self, now: float) -> bool:

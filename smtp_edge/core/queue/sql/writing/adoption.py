@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 from router.priority import WEIGHTS
 from router.waiting import WaitReason
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
-from smtp_edge.core.queue.history_lines import (
+from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.sql.schema.connection import Connection

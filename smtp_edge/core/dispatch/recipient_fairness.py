@@ -12,7 +12,7 @@ CONTENDERS_MAX = 10_000
 
 
 class Debts:
-    """The rounds that queues, or the lines of a queue, have used in advance."""
+    """The rounds that queues, or the subqueues of a queue, have used in advance."""
 
     def __init__(self) -> None:
         self._leads: dict[Hashable, dict[Hashable, int]] = {}
