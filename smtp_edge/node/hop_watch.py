@@ -73,7 +73,7 @@ class HopWatch:
     def _check(self, hop: Hop, now: float, *, is_shown: bool) -> None:
         link = self._engine.link(hop)
         before = self.states.get(hop)
-        if link is None or (not link.in_service and hop in self._engine.departed):
+        if link is None or (not link.in_service and hop in self._engine.dry_runs.departed):
             self.states.pop(hop, None)
             if before is not None and not _is_working_domain(hop, before):
                 self._tell(hop, before.name, before, None, "")

@@ -23,7 +23,7 @@ async def check_health(relays: Iterable[SimulatedRelay]) -> list[Finding]:
             silent[relay.node_id] = relay.name
         else:
             findings += own
-            departed.update(hop.name for hop in relay.engine.departed)
+            departed.update(hop.name for hop in relay.engine.dry_runs.departed)
     missed: list[NodeAnswer[object]] = [
         NodeAnswer(name, None, Failure.SILENT, "does not answer")
         for node_id, name in silent.items()

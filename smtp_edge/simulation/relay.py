@@ -301,7 +301,7 @@ class SimulatedRelay:
                 continue
             modelled = self._environment.topology.link_to(self.name, link.hop.id)
             if modelled.missing and not modelled.is_firewalled:
-                node.routing.act(node.engine.drain_hop(link.hop, "there is no link", self.now()))
+                node.routing.act(node.engine.orders.drain_hop(link.hop, "there is no link", self.now()))
         await self._carry_out_orders(node, process)
         if not process.ended:
             self.alive = True
@@ -434,7 +434,7 @@ class SimulatedRelay:
 
     def edge_state(self, hop: str) -> HopState | None:
         """Return the state of the link to a next hop as the engine sees it, or None if there is no such link."""
-        return self.engine.state_of(Hop.parse(hop))
+        return self.engine.adjacency.state_of(Hop.parse(hop))
 
     def read_disk(self) -> list[StoredParcel]:
         """Return the mail, bounces and events that are in the queue or among the copies."""

@@ -102,6 +102,15 @@ class ClassViews:
             self._views[class_id] = view
         return view
 
+    def find(self, class_id: str, now: float, named: Sequence[Hop] = (), binding: Binding | None = None) -> ClassView:
+        """Return the next hops that can take the mail of a class, or only the `named` ones, to be read only."""
+        return self.seek(class_id, named, binding, now) if named else self.get(class_id, now)
+
+    @property
+    def class_ids(self) -> list[str]:
+        """The ids of all classes in the routing table, sorted."""
+        return sorted(self.classes)
+
     def narrow(self, class_id: str, named: Sequence[Hop], now: float, binding: Binding | None = None) -> ClassView:
         """Return the next hops for a message that may use only the `named` hops.
 

@@ -51,16 +51,18 @@ async def get_routes(node: Node, request: pb.GetRoutesRequest) -> pb.GetRoutesRe
     position = node.events.position
     waiting = node.store.backlog_counts()
     routes = []
-    known = [request.class_id] if request.class_id else node.engine.class_ids
+    known = [request.class_id] if request.class_id else node.engine.views.class_ids
     failed = {link.hop.id for link in node.engine.measured_links() if link.breaker.fault}
     domains = [name for name in known if name.startswith(DIRECT_PREFIX)]
     domains.sort(key=lambda name: (-waiting.get(name, 0), name not in failed))
     shown = domains[: request.domains_max or None]
     configured = [name for name in known if not name.startswith(DIRECT_PREFIX)]
     for class_id in configured + shown:
-        row = node.engine.row(class_id, node.context.now())
+        row = node.engine.dry_runs.row(class_id, node.context.now())
         if len(row.decision.tiers) > 1 and _is_urgent(node.table.find_class(class_id)):  # urgent mail overflows sooner
-            row = replace(row, decision=node.engine.decide(RouteQuery(class_id, urgent=True), node.context.now()))
+            row = replace(
+                row, decision=node.engine.dry_runs.decide(RouteQuery(class_id, urgent=True), node.context.now())
+            )
         if request.own_hosts:
             row = _keep_own_hosts(node, row)
         node.hops.check_row(row)
@@ -89,7 +91,7 @@ async def get_graph(node: Node, request: pb.GetGraphRequest) -> pb.GetGraphRespo
         text = f"there is no format {name!r}; there are: {', '.join(FORMATS)}"
         raise CallError(text, INVALID_ARGUMENT)
     _check_class(node, request.class_id)
-    graph = node.engine.graph(request.class_id, node.context.now())
+    graph = node.engine.graphs.get(request.class_id, node.context.now())
     # The graph is a read-only copy, so a thread may format it while mail goes on.
     return pb.GetGraphResponse(format=name, text=await asyncio.to_thread(FORMATS[name], graph))
 
@@ -129,7 +131,7 @@ async def explain(node: Node, request: pb.ExplainRequest) -> pb.ExplainResponse:
         named=tuple(map(Hop.parse, binding.hop_ids)) if binding is not None else tables.hops,
         binding=binding,
     )
-    explanation = await asyncio.to_thread(node.engine.explain(query, node.context.now()))
+    explanation = await asyncio.to_thread(node.engine.dry_runs.explain(query, node.context.now()))
     answer = convert.convert_explanation(request.address, rule.name, wanted.exits, explanation)
     answer.route.backlog = node.store.backlog_counts().get(wanted.class_id, 0)
     answer.expanded_by.extend(expanders)
@@ -179,7 +181,7 @@ async def what_if(node: Node, request: pb.WhatIfRequest) -> pb.WhatIfResponse:
         raise CallError(str(error), INVALID_ARGUMENT) from error
     current = read_load(snapshot, at)
     is_current = bool(current) and request.current_load and not request.load_mps
-    class_ids = [*node.engine.class_ids, ALL_DOMAINS]
+    class_ids = [*node.engine.views.class_ids, ALL_DOMAINS]
     loaded = [] if is_current else [name for name in class_ids if request.class_id in ("", name)]
     offered = {name: current.get(name, {}) for name in class_ids if name not in loaded}
     period_s = request.period_s or PERIOD_S
@@ -273,7 +275,7 @@ def _is_urgent(wanted: DestinationClass | None) -> bool:
 
 def _check_class(node: Node, class_id: str) -> None:
     """Raise CallError if `class_id` names a destination class that this node does not have."""
-    known = node.engine.class_ids
+    known = node.engine.views.class_ids
     if not class_id or class_id in known:
         return
     domain = class_id.removeprefix(DIRECT_PREFIX) if class_id.startswith(DIRECT_PREFIX) else ""

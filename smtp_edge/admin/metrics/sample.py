@@ -174,7 +174,7 @@ def _list_departed(node: Node) -> list[str]:
 async def _read_hops(node: Node) -> tuple[tuple[HopSample, ...], Counter[HopState]]:
     """Return the samples of the links, and the number of links in each state."""
     engine = node.engine
-    links = [link for link in engine.measured_links() if link.in_service or link.hop not in engine.departed]
+    links = [link for link in engine.measured_links() if link.in_service or link.hop not in engine.dry_runs.departed]
     now = node.context.now()
     samples: dict[Hop, HopSample] = {}
     states: Counter[HopState] = Counter()

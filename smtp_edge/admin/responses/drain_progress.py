@@ -100,7 +100,7 @@ def _explain_claim(node: Node, claim: Claim, names: dict[str, str], *, peers_onl
 
 def _explain(node: Node, query: RouteQuery, names: dict[str, str]) -> str:
     """Return a phrase that names the hop which the router would pick for `query`, or its reason for picking none."""
-    decision = node.engine.decide(query, node.context.now())
+    decision = node.engine.dry_runs.decide(query, node.context.now())
     if decision.chosen is not None:
         return f"goes to {names.get(decision.chosen.id, decision.chosen.id)}"
     reason = f"it may go only to {' or '.join(hop.id for hop in query.named)}" if query.named else decision.rule

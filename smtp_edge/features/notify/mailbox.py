@@ -116,7 +116,7 @@ class Mailer:
         if wanted is None:
             return None
         engine.views.ensure_class(wanted.class_id)
-        view = engine.view(wanted.class_id, now)
+        view = engine.views.find(wanted.class_id, now)
         links = [*view.exits, *self._list_set_aside(view.destination)]
         states = {link.hop: engine.conditions.judge(link, now, wanted.class_id).state for link in links}
 

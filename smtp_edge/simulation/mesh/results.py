@@ -136,11 +136,11 @@ class MeshResults(RunningMesh):
         running = self.relays.get(self._topology.expand(self._topology.check_relay(relay))[0])
         if running is None or not running.alive:
             raise MeshError(f"{relay} has no graph, because it is not running; run the mesh, or ask another relay")
-        known = running.engine.class_ids
+        known = running.engine.views.class_ids
         if class_id and class_id not in known:
             raise MeshError(f"there is no route {class_id!r}; {relay} has {', '.join(known)}")
         names = {self._topology.hop_id(name): name for name in (*self._topology.relays, *self._topology.hosts)}
-        return copy_read_only(running.engine.graph(class_id, running.now()), lambda hop: names.get(hop, hop))
+        return copy_read_only(running.engine.graphs.get(class_id, running.now()), lambda hop: names.get(hop, hop))
 
     def health(self, relay: str = "", *, notes: bool = False) -> Sequence[Finding]:
         """Return what `smtpmesh health` finds at one relay, or at all, with the worst first. It takes a moment.

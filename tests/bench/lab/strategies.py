@@ -56,7 +56,7 @@ class Other(Sink):
 
     def open_options(self, query: RouteQuery, now: float) -> Iterator[Option]:
         """Return the next hops that are neither down nor avoided: exits first, and then in the order of their ids."""
-        view = self._engine.view(query.class_id, now)
+        view = self._engine.views.find(query.class_id, now)
         for link in view.exits:
             if link.usable and link.hop not in query.avoid:
                 yield Option(link, 0.0)
@@ -75,7 +75,7 @@ class Nearer(Other):
 
     def choose(self, query: RouteQuery, now: float) -> Hop | None:
         """Return the nearer next hop that `pick` prefers."""
-        view = self._engine.view(query.class_id, now)
+        view = self._engine.views.find(query.class_id, now)
         lengths = [link.weight(now) + link.terms.cost for link in view.exits if link.usable]
         lengths += [way.length + tier.cost for tier in view.tiers for way in tier.list_paths(())]
         here = min(lengths, default=None)

@@ -303,7 +303,7 @@ def refuse(
 
 def list_rows(engine: RoutingEngine, now: float) -> list[RouteRow]:
     """Return the whole routing table."""
-    return [engine.row(class_id, now) for class_id in engine.class_ids]
+    return [engine.dry_runs.row(class_id, now) for class_id in engine.views.class_ids]
 
 
 def fail(engine: RoutingEngine, hop: Hop, now: float = 0.0) -> None:

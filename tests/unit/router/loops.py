@@ -86,7 +86,7 @@ class DivergentMesh:
 
     def _probe(self, engine: RoutingEngine, hop: Hop, dead_chance: float) -> None:
         kind = OutcomeKind.CONNECT_FAILED if self.rng.random() < dead_chance else OutcomeKind.ACCEPTED
-        if engine.state_of(hop) is not None:
+        if engine.adjacency.state_of(hop) is not None:
             engine.record(AttemptOutcome(hop, kind, self.now, latency_s=0.01, probe=True), CLASS, self.now)
 
     def walk(self, tally: Tally) -> None:
@@ -99,7 +99,7 @@ class DivergentMesh:
             prefer = rng.choice(avoid) if avoid and rng.random() < 0.2 else None
             query = RouteQuery(CLASS, trace, avoid, prefer)
             if self.on_decision is not None:
-                self.on_decision(self.engines[here].decide(query, self.now))
+                self.on_decision(self.engines[here].dry_runs.decide(query, self.now))
             answer = self.engines[here].pick(query, self.now)
             if isinstance(answer, NoHop):
                 waits += 1
@@ -125,7 +125,9 @@ class DivergentMesh:
     ) -> None:
         tally.transfers += 1
         if node_id(there + 1) in trace or there == here:
-            if rule == Rule.STEP_BACK and not any(it.usable for it in self.engines[here].view(CLASS, self.now).exits):
+            if rule == Rule.STEP_BACK and not any(
+                it.usable for it in self.engines[here].views.find(CLASS, self.now).exits
+            ):
                 tally.steps_back += 1
             else:
                 tally.revisits += 1

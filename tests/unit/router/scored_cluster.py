@@ -74,4 +74,6 @@ class ScoredCluster:
 
     def show(self, index=0):
         """Return the row of `poor` in the routing table of a node."""
-        return next(row for row in self.nodes[index].row(CLASS, self.now).decision.candidates if row.hop == POOR)
+        return next(
+            row for row in self.nodes[index].dry_runs.row(CLASS, self.now).decision.candidates if row.hop == POOR
+        )

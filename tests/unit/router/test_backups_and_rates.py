@@ -38,13 +38,15 @@ def test_an_idle_backup_has_no_share_and_is_no_part_of_the_bound() -> None:
     engine = build(ExitHop(host("a"), "a"), ExitHop(host("b"), "b", terms=Terms(cost=BACKUP_COST)))
     for name in "ab":
         succeed(engine, host(name))
-    shares = {item.hop: item.share for item in engine.decide(RouteQuery(CLASS), now=1.0).candidates}
+    shares = {item.hop: item.share for item in engine.dry_runs.decide(RouteQuery(CLASS), now=1.0).candidates}
     assert shares == {host("a"): 1.0, host("b"): 0.0}
-    assert engine.explain(RouteQuery(CLASS), now=1.0)().paths == ("r1 -> host:a", "r1 -> host:b")
-    bound = engine.explain(RouteQuery(CLASS), now=1.0)().bound_mps
+    assert engine.dry_runs.explain(RouteQuery(CLASS), now=1.0)().paths == ("r1 -> host:a", "r1 -> host:b")
+    bound = engine.dry_runs.explain(RouteQuery(CLASS), now=1.0)().bound_mps
     fail(engine, host("a"), now=2.0)
-    assert {item.hop: item.share for item in engine.decide(RouteQuery(CLASS), now=2.0).candidates}[host("b")] == 1.0
-    bound_after = engine.explain(RouteQuery(CLASS), now=2.0)().bound_mps
+    assert {item.hop: item.share for item in engine.dry_runs.decide(RouteQuery(CLASS), now=2.0).candidates}[
+        host("b")
+    ] == 1.0
+    bound_after = engine.dry_runs.explain(RouteQuery(CLASS), now=2.0)().bound_mps
     assert bound_after == pytest.approx(bound, rel=0.1), "of one host, not of two"
 
 

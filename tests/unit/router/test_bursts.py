@@ -22,7 +22,7 @@ def build_warm(latency_s: float = 0.005) -> RoutingEngine:
     engine = build_engine(1, hosts=("a", "b"))
     for step in range(10):
         for hop in (A, B):
-            count = engine.free_slots(hop, now=step)
+            count = engine.adjacency.free_slots(hop, now=step)
             engine.begin(hop, CLASS, now=step, count=count)
             for _ in range(count):
                 outcome = AttemptOutcome(hop, OutcomeKind.ACCEPTED, began=step, latency_s=latency_s)
@@ -34,12 +34,12 @@ def test_a_burst_fills_the_window_and_no_more() -> None:
     engine = build_warm()
     engine.begin(A, CLASS, now=10, count=3)
     count = engine.count_batch(Pick(A, Rule.NEXT_IN_TURN), RouteQuery(CLASS), now=10)
-    assert count == engine.free_slots(B, now=10) - 3 > 1
+    assert count == engine.adjacency.free_slots(B, now=10) - 3 > 1
 
 
 def test_a_batch_has_at_least_the_message_that_was_routed() -> None:
     engine = build_warm()
-    engine.begin(A, CLASS, now=10, count=engine.free_slots(A, now=10) + 1)
+    engine.begin(A, CLASS, now=10, count=engine.adjacency.free_slots(A, now=10) + 1)
     assert engine.count_batch(Pick(A, Rule.NEXT_IN_TURN), RouteQuery(CLASS), now=10) == 1
 
 

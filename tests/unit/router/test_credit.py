@@ -25,7 +25,7 @@ MAIL, FROM_2 = RouteQuery(CLASS), RouteQuery(CLASS, trace=(node_id(2),))
 def build_sender(hosts=(), load=None):
     other = replace(record(2, [link(host("b"), capacity_mmps=3000)]), load=load or Load())
     engine = with_peers(other, hosts=hosts, via=("a", "b"))
-    engine._adjacency.get(peer(2)).window.size = 50
+    engine.adjacency.get(peer(2)).window.size = 50
     return engine
 
 
@@ -49,7 +49,7 @@ def test_a_sender_keeps_no_more_in_flight_than_its_credit() -> None:
     engine = build_sender()
     receive_credit(engine, peer(2), Credit(backlog=3, count=7), now=0)
     assert len(send_all(engine, now=0)) == 7
-    decision = engine.decide(MAIL, now=0)
+    decision = engine.dry_runs.decide(MAIL, now=0)
     assert (decision.rule, decision.awaited) == ("hold: no room", (host("b"),))
     assert decision.candidates[0].verdict is CandidateVerdict.NO_ROOM
 
@@ -124,7 +124,7 @@ def test_a_neighbour_that_has_sent_little_pauses_only_until_the_exit_is_through_
 def test_a_slow_exit_gets_what_it_can_finish_while_the_cluster_has_mail(backlog: int, most: int) -> None:
     engine = build_sender(hosts=("a",))
     deliver(engine, "a", latency_s=1.5, until=20)
-    engine._adjacency.get(host("a")).window.size = 20
+    engine.adjacency.get(host("a")).window.size = 20
     others = replace(record(2), load=Load(classes=(ClassLoad(CLASS, backlog, oldest_s=0, exit_mmps=20_000),)))
     engine.apply(Snapshot("s", (record(1), others)), now=20)
     assert send_all(engine, now=20) == [host("a")] * most
@@ -142,7 +142,7 @@ def test_an_exit_gets_what_it_finishes_in_a_second_or_in_two_replies(latency_s: 
     """The speed of a host with one message at a time is estimated a fifth too high."""
     engine = build_sender(hosts=("a",))
     deliver(engine, "a", latency_s, until=20)
-    engine._adjacency.get(host("a")).window.size = 50
+    engine.adjacency.get(host("a")).window.size = 50
     engine.backlogs.set_own(CLASS, count=900)
     assert send_all(engine, now=20).count(host("a")) == most
 
@@ -155,7 +155,7 @@ def test_the_backlog_of_other_relays_counts_only_if_mail_may_go_to_them(transit:
     engine.views.classes[CLASS] = replace(wanted, policy=replace(wanted.policy, transit=transit))
     engine.views.invalidate()
     engine.backlogs.set_own(CLASS, count=30)
-    decision = engine.decide(MAIL, now=0)
+    decision = engine.dry_runs.decide(MAIL, now=0)
     assert (decision.cluster_backlog, decision.cluster_mps) == (backlog, 20 * transit)
 
 

@@ -64,7 +64,7 @@ def test_a_message_waits_for_the_busy_better_host_only_for_a_while(state, wait_s
     engine = build(f"{state} punctual {state}")
     engine.begin(host("b"), "default", NOW, count=100)
     queries = [RouteQuery("default", age_s=age_s, named=named) for age_s in (wait_s - 1, wait_s)]
-    assert [engine.decide(query, NOW).chosen for query in queries] == [None, host("a")]
+    assert [engine.dry_runs.decide(query, NOW).chosen for query in queries] == [None, host("a")]
 
 
 def test_mail_that_a_peer_has_given_up_waiting_with_is_not_sent_back():
@@ -72,5 +72,5 @@ def test_mail_that_a_peer_has_given_up_waiting_with_is_not_sent_back():
     engine.set_canary_results(
         [CanaryResult(host("a"), Punctuality.LATE), CanaryResult(host("b"), Punctuality.PUNCTUAL)], 1.0
     )
-    assert engine.decide(RouteQuery("default"), 1.0).chosen == peer(2)
-    assert engine.decide(RouteQuery("default", trace=(node_id(2),), age_s=11), 1.0).chosen == host("a")
+    assert engine.dry_runs.decide(RouteQuery("default"), 1.0).chosen == peer(2)
+    assert engine.dry_runs.decide(RouteQuery("default", trace=(node_id(2),), age_s=11), 1.0).chosen == host("a")

@@ -42,15 +42,15 @@ def test_an_idle_domain_leaves_no_link_class_or_site() -> None:
     engine, forgotten = build_direct(), list[str]()
     engine.domains.on_forget = forgotten.extend
     hop = attempt(engine, "a.example", now=0)
-    assert (remembered(engine, now=299), engine.class_ids, forgotten) == (["a.example"], [hop.id], [])
-    assert (remembered(engine, now=301), engine.class_ids, forgotten) == ([], [], [hop.id])
+    assert (remembered(engine, now=299), engine.views.class_ids, forgotten) == (["a.example"], [hop.id], [])
+    assert (remembered(engine, now=301), engine.views.class_ids, forgotten) == ([], [], [hop.id])
     assert (len(engine.views), engine.sites.get(hop), list(engine.sites.all())) == (0, None, [])
 
 
 def test_a_forgotten_domain_gets_a_new_link_and_is_known_to_have_worked() -> None:
     engine = build_direct()
     attempt(engine, "a.example", now=5)
-    assert (remembered(engine, now=400), engine.domain_answered_at) == ([], 5)
+    assert (remembered(engine, now=400), engine.adjacency.domain_answered_at) == ([], 5)
     measured = engine.link(attempt(engine, "a.example", now=500, kind=OutcomeKind.CONNECT_FAILED))
     assert measured is not None
     assert (measured.breaker.state, measured.breaker.succeeded_at) == (HopState.DOWN, 5)
@@ -72,7 +72,7 @@ def test_a_domain_is_remembered_while_it_has_mail_an_attempt_or_a_pin() -> None:
     engine.domains.list_waiting = lambda: {deferred.id}
     engine.backlogs.set_own(queued.id, count=1)
     engine.begin(sending, sending.id, now=0)
-    engine.pin(pinned.id, pinned, until=2 * DAY_S, now=0)
+    engine.orders.pin(pinned.id, pinned, until=2 * DAY_S, now=0)
     assert remembered(engine, now=DAY_S) == ["a.example", "b.example", "c.example", "d.example"]
 
 
@@ -108,7 +108,7 @@ def test_the_class_of_a_domain_that_peers_deliver_to_is_forgotten_with_its_mail(
     for name in ("mx:waiting.example", "mx:gone.example"):
         engine.pick(RouteQuery(name), now=0)
     engine.on_timer(now=1)
-    assert [name for name in engine.class_ids if name.startswith("mx:")] == ["mx:waiting.example"]
+    assert [name for name in engine.views.class_ids if name.startswith("mx:")] == ["mx:waiting.example"]
 
 
 @pytest.mark.parametrize("with_peer", [False, True])
@@ -154,10 +154,10 @@ def test_dead_domains_do_not_slow_the_retries_of_a_smart_host() -> None:
         attempt(engine, f"d{number}.example", now=0, kind=OutcomeKind.CONNECT_FAILED)
     fail(engine, host("a"))
     engine.on_timer(now=1)
-    assert engine.state_of(host("a")) is HopState.HALF_OPEN
+    assert engine.adjacency.state_of(host("a")) is HopState.HALF_OPEN
 
 
 def test_a_row_of_the_routing_table_names_no_other_domain() -> None:
     engine = build_direct()
     hop, _ = attempt(engine, "a.example", now=0), attempt(engine, "b.example", now=0)
-    assert [candidate.hop for candidate in engine.row(hop.id, now=0).decision.candidates] == [hop]
+    assert [candidate.hop for candidate in engine.dry_runs.row(hop.id, now=0).decision.candidates] == [hop]

@@ -30,14 +30,14 @@ def verdicts(decision: Decision) -> dict[str, CandidateVerdict]:
 
 
 def test_an_unknown_exit_is_used_at_once() -> None:
-    decision = build_engine(1).decide(RouteQuery(CLASS), now=0.0)
+    decision = build_engine(1).dry_runs.decide(RouteQuery(CLASS), now=0.0)
     assert (decision.chosen, decision.rule) == (host("a"), "planned share")
 
 
 def test_a_refused_connection_closes_the_exit_and_every_candidate_says_why() -> None:
     engine = build_engine(1, hosts=("a", "b"), via=("a",))
     fail(engine, host("a"))
-    decision = engine.decide(RouteQuery(CLASS), now=0.5)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.5)
     assert (decision.chosen, decision.rule) == (None, "hold: no path")
     assert verdicts(decision) == {"a": CandidateVerdict.EDGE_DOWN, "b": CandidateVerdict.POLICY}
     assert all(candidate.reason for candidate in decision.candidates)
@@ -46,14 +46,14 @@ def test_a_refused_connection_closes_the_exit_and_every_candidate_says_why() -> 
 def test_a_dead_exit_is_gone_round_through_a_peer() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
     fail(engine, host("a"))
-    decision = engine.decide(RouteQuery(CLASS), now=0.5)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.5)
     assert (decision.chosen, decision.rule) == (peer(2), "shortest path with room")
 
 
 def test_no_peer_is_chosen_that_reaches_the_exit_only_through_us() -> None:
     engine = with_peers(record(2, [link(peer(1))]))
     fail(engine, host("a"))
-    decision = engine.decide(RouteQuery(CLASS), now=0.5)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.5)
     assert decision.chosen is None
     assert verdicts(decision)["2222"] is CandidateVerdict.NO_PATH
 
@@ -61,27 +61,27 @@ def test_no_peer_is_chosen_that_reaches_the_exit_only_through_us() -> None:
 def test_failed_retries_of_a_dead_exit_do_not_recompute_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = with_peers(record(2, [link(host("a"))]))
     fail(engine, host("a"))
-    engine.decide(RouteQuery(CLASS), now=0.1)
+    engine.dry_runs.decide(RouteQuery(CLASS), now=0.1)
     made = []
     ranks = "router.planning.topology.Topology.compute_ranks"
     monkeypatch.setattr(ranks, lambda *_, **__: made.append(1) or {node_id(2): 1.0})
     for now in (10.0, 20.0, 30.0):
         assert engine.on_timer(now).transitions, "it is on trial"
         fail(engine, host("a"), now)
-        assert engine.decide(RouteQuery(CLASS), now).chosen == peer(2)
+        assert engine.dry_runs.decide(RouteQuery(CLASS), now).chosen == peer(2)
     assert not made
     engine.on_timer(now=40.0)
     engine.record(
         AttemptOutcome(host("a"), OutcomeKind.ACCEPTED, began=40.0, latency_s=0.005, probe=True), CLASS, now=40.0
     )
-    assert engine.decide(RouteQuery(CLASS), now=40.0).chosen == host("a")
+    assert engine.dry_runs.decide(RouteQuery(CLASS), now=40.0).chosen == host("a")
     assert made, "it opened"
 
 
 def test_the_trace_is_never_entered_again() -> None:
     engine = with_peers(record(2, [link(host("a"))]), record(3, [link(host("a"))]))
     fail(engine, host("a"))
-    decision = engine.decide(RouteQuery(CLASS, trace=(node_id(2),)), now=0.5)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS, trace=(node_id(2),)), now=0.5)
     assert decision.chosen == peer(3)
     assert verdicts(decision)["2222"] is CandidateVerdict.IN_TRACE
 
@@ -90,28 +90,28 @@ def test_a_dead_end_steps_back_to_the_relay_that_first_sent_the_message_here() -
     engine = with_peers(record(2, [link(host("a"))]), record(3, [link(host("a"))]))
     fail(engine, host("a"))
     query = RouteQuery(CLASS, trace=(node_id(2), node_id(1), node_id(3)))
-    decision = engine.decide(query, now=0.5)
+    decision = engine.dry_runs.decide(query, now=0.5)
     assert (decision.chosen, decision.rule) == (peer(2), "step back")
 
 
 def test_locally_submitted_mail_waits_if_every_path_leads_back() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
     fail(engine, host("a"))
-    decision = engine.decide(RouteQuery(CLASS, trace=(node_id(1), node_id(2))), now=0.5)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS, trace=(node_id(1), node_id(2))), now=0.5)
     assert (decision.chosen, decision.rule) == (None, "hold: every way leads back")
 
 
 def test_a_peer_without_transit_is_not_used() -> None:
     engine = with_peers(record(2, [link(host("a"))], no_transit=True))
     fail(engine, host("a"))
-    decision = engine.decide(RouteQuery(CLASS), now=0.5)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.5)
     assert decision.chosen is None
     assert verdicts(decision)["2222"] is CandidateVerdict.NO_TRANSIT
 
 
 def test_a_hop_in_doubt_comes_first() -> None:
     engine = with_peers(record(2, [link(host("a"))]))
-    decision = engine.decide(RouteQuery(CLASS, in_doubt_hop=peer(2)), now=0.0)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS, in_doubt_hop=peer(2)), now=0.0)
     assert (decision.chosen, decision.rule) == (peer(2), "in doubt: the same hop first")
 
 
@@ -119,13 +119,13 @@ def test_a_full_window_holds_and_says_so() -> None:
     engine = build_engine(1)
     engine.begin(host("a"), CLASS, now=0.0)
     engine.begin(host("a"), CLASS, now=0.0)
-    decision = engine.decide(RouteQuery(CLASS), now=0.0)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.0)
     assert (decision.chosen, decision.rule) == (None, "hold: no slot")
     assert verdicts(decision)["a"] is CandidateVerdict.NO_SLOT
 
 
 def test_a_hop_that_backs_off_for_this_message_is_not_tried() -> None:
-    decision = build_engine(1).decide(RouteQuery(CLASS, avoid=(host("a"),)), now=0.0)
+    decision = build_engine(1).dry_runs.decide(RouteQuery(CLASS, avoid=(host("a"),)), now=0.0)
     assert (decision.chosen, decision.rule) == (None, "hold: backing off")
     assert verdicts(decision)["a"] is CandidateVerdict.BACKING_OFF
 
@@ -156,7 +156,7 @@ def test_trials_after_a_failure_open_the_hop_again_and_say_so() -> None:
         opened.append(changes.recovered)
         now += 0.5
     assert opened == [(host("a"),), (), (host("a"),)]
-    assert engine.decide(RouteQuery(CLASS), now).chosen == host("a")
+    assert engine.dry_runs.decide(RouteQuery(CLASS), now).chosen == host("a")
 
 
 def test_most_others_reporting_an_exit_down_makes_us_look_once() -> None:
@@ -188,25 +188,25 @@ def test_an_outdated_advertisement_does_not_revive_a_dead_exit() -> None:
 
 def test_a_refused_message_does_not_count_against_the_hop() -> None:
     engine = build_engine(1)
-    (before,) = engine.decide(RouteQuery(CLASS), now=0.0).candidates
+    (before,) = engine.dry_runs.decide(RouteQuery(CLASS), now=0.0).candidates
     for _ in range(20):
         engine.begin(host("a"), CLASS, now=0.0)
         engine.record(AttemptOutcome(host("a"), OutcomeKind.MESSAGE_REFUSED, began=0.0), CLASS, now=0.0)
-    (candidate,) = engine.decide(RouteQuery(CLASS), now=0.0).candidates
+    (candidate,) = engine.dry_runs.decide(RouteQuery(CLASS), now=0.0).candidates
     assert candidate.state is HopState.UP
     assert candidate.reliability == before.reliability
 
 
 def test_direct_delivery_gets_an_edge_for_each_domain() -> None:
     engine = build_engine(1, hosts=(), direct=True)
-    decision = engine.decide(RouteQuery("mx:example.org"), now=0.0)
+    decision = engine.dry_runs.decide(RouteQuery("mx:example.org"), now=0.0)
     assert decision.chosen == Hop.parse("mx:example.org")
 
 
 def test_a_node_without_direct_delivery_uses_a_peer_that_has_it() -> None:
     engine = build_engine(1)
     engine.apply(Snapshot("r", (record(1), record(2, direct_mx=True))), now=0.0)
-    assert engine.decide(RouteQuery("mx:example.org"), now=0.0).chosen == peer(2)
+    assert engine.dry_runs.decide(RouteQuery("mx:example.org"), now=0.0).chosen == peer(2)
 
 
 def test_rows_name_every_class_and_the_view() -> None:
@@ -220,7 +220,7 @@ def test_explain_knows_bound_bottleneck_and_paths() -> None:
     engine = with_peers(record(2, [link(host("b"), capacity_mmps=30_000)]), hosts=("a",), via=("a", "b"))
     for now in range(3):
         succeed(engine, host("a"), now=float(now))
-    explanation = engine.explain(RouteQuery(CLASS), now=3.0)()
+    explanation = engine.dry_runs.explain(RouteQuery(CLASS), now=3.0)()
     assert explanation.bound_mps > 0
     assert "r1 -> host:a" in explanation.paths
     assert "r1 -> r2 -> host:b" in explanation.paths
@@ -242,7 +242,7 @@ def test_the_advertised_load_includes_the_backlog() -> None:
 def test_a_vanished_peer_is_no_candidate() -> None:
     engine = with_peers(record(2))
     engine.apply(Snapshot("r", (record(1),)), now=1.0)
-    assert [candidate.hop for candidate in engine.decide(RouteQuery(CLASS), now=1.0).candidates] == [host("a")]
+    assert [candidate.hop for candidate in engine.dry_runs.decide(RouteQuery(CLASS), now=1.0).candidates] == [host("a")]
 
 
 @pytest.mark.slow

@@ -66,7 +66,7 @@ def test_mx_hosts_that_are_down_are_retried_by_due_mail_and_not_by_probes() -> N
     due = engine.next_timer(now=0.1)
     assert due is not None
     engine.on_timer(now=due)
-    assert engine.state_of(hop) is HopState.HALF_OPEN
+    assert engine.adjacency.state_of(hop) is HopState.HALF_OPEN
     assert engine.next_timer(now=due) is None
     assert not engine.probes_due(now=due + 60)
 
@@ -84,7 +84,7 @@ def test_among_a_thousand_dead_hosts_one_that_just_worked_is_advertised_and_trie
     advertised = [item.hop for item in engine.links(now=1.5)]
     assert (len(advertised), advertised[-1]) == (200, "host:z")
     engine.on_timer(now=2.5)
-    assert engine.state_of(host("z")) is HopState.HALF_OPEN
+    assert engine.adjacency.state_of(host("z")) is HopState.HALF_OPEN
 
 
 def test_a_pause_that_a_second_retry_after_has_extended_still_ends() -> None:
@@ -93,9 +93,9 @@ def test_a_pause_that_a_second_retry_after_has_extended_still_ends() -> None:
     engine.record(replace(refused, probe=True), class_id="", now=1.0)
     engine.record(refused, CLASS, now=2.0)
     engine.on_timer(now=601.5)
-    assert engine.state_of(host("a")) is HopState.REFUSING
+    assert engine.adjacency.state_of(host("a")) is HopState.REFUSING
     engine.on_timer(now=602.0)
-    assert engine.state_of(host("a")) is HopState.HALF_OPEN
+    assert engine.adjacency.state_of(host("a")) is HopState.HALF_OPEN
 
 
 def test_accounts_at_one_server_are_probed_in_turn() -> None:

@@ -80,7 +80,7 @@ def test_a_refusal_and_a_pin_concern_only_their_class(views: Views) -> None:
     refuse(engine, "h2", "h2", now=9.0)
     assert engine.suspensions.refuses(host("h2"), "h2")
     assert views.built(engine, now=1.0) == ["h2"]
-    engine.pin("h3", host("h3"), until=5.0, now=2.0)
+    engine.orders.pin("h3", host("h3"), until=5.0, now=2.0)
     assert views.built(engine, now=2.0) == ["h3"]
     engine.on_timer(now=6.0)
     assert views.built(engine, now=6.0) == ["h3"]
@@ -106,7 +106,7 @@ def test_the_nodes_own_advertisement_rebuilds_no_view(views: Views) -> None:
 def test_with_very_many_links_a_decision_names_those_of_its_route() -> None:
     engine = build(count=200)
     engine.apply(Snapshot("r", (record(1), record(2))), now=0.0)
-    candidates = engine.decide(RouteQuery("h7"), now=0.0).candidates
+    candidates = engine.dry_runs.decide(RouteQuery("h7"), now=0.0).candidates
     assert {candidate.hop for candidate in candidates} == {host("h7"), peer(2)}
-    few = build(count=3).decide(RouteQuery("h1"), now=0.0).candidates
+    few = build(count=3).dry_runs.decide(RouteQuery("h1"), now=0.0).candidates
     assert [candidate.verdict for candidate in few].count(CandidateVerdict.POLICY) == 2

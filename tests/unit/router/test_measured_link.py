@@ -149,8 +149,8 @@ def test_the_latency_that_is_shown_is_the_typical_one_after_a_few_slow_replies()
         engine.record(AttemptOutcome(A, OK, began=second, latency_s=latency_s), CLASS, now=second + 0.5)
     shown = [
         next(link.latency_us / 1e6 for link in engine.links(now=24) if link.hop == A.id),
-        next(it.latency_s for it in engine.decide(RouteQuery(CLASS), now=24).candidates if it.hop == A),
-        engine.graph(CLASS, now=24).edges[peer(1).id, A.id]["latency_s"],
+        next(it.latency_s for it in engine.dry_runs.decide(RouteQuery(CLASS), now=24).candidates if it.hop == A),
+        engine.graphs.get(CLASS, now=24).edges[peer(1).id, A.id]["latency_s"],
     ]
     assert shown == pytest.approx([0.83] * 3, abs=0.01)
 

@@ -33,14 +33,16 @@ def build(here: int, links: dict[int, list], full: dict[int, list] | None = None
     for other in links.keys() - {here, *links[here]}:
         engine.peer_session(node_id(other), up=False, now=0)
     for name in (full or {}).get(here, ()):
-        engine._adjacency.get(hop(name)).full_until = 100
+        engine.adjacency.get(hop(name)).full_until = 100
     engine.views.invalidate()
     return engine
 
 
 def first_hops(engine, trace: tuple[int, ...] = ()) -> list[int]:
     """Return the relay with which each usable path begins, for mail that has visited the relays in `trace`."""
-    paths = [path for tier in engine.view(CLASS, now=0).tiers for path in tier.list_paths(tuple(map(node_id, trace)))]
+    paths = [
+        path for tier in engine.views.find(CLASS, now=0).tiers for path in tier.list_paths(tuple(map(node_id, trace)))
+    ]
     return [int(path.link.hop.name[0], 16) for path in paths]
 
 

@@ -44,16 +44,16 @@ def test_an_exit_that_left_takes_nothing_and_a_new_one_does(engine: RoutingEngin
 
 def test_an_exit_that_stays_keeps_what_was_measured(engine: RoutingEngine) -> None:
     engine.reconfigure([route("a", "c")], exits("a", "c"), now=1.0)
-    assert (engine.state_of(A), engine.state_of(C)) == (HopState.UP, HopState.UNKNOWN)
+    assert (engine.adjacency.state_of(A), engine.adjacency.state_of(C)) == (HopState.UP, HopState.UNKNOWN)
     assert {link.hop: link.samples for link in engine.links(now=1.0)} == {"host:a": 1, "host:c": 0}
 
 
 def test_an_exit_that_moves_to_another_machine_is_measured_again(engine: RoutingEngine) -> None:
     engine.begin(A, CLASS, now=0.9)
     engine.reconfigure([route("a", "b")], exits("a", "b"), now=1.0, replaced={A})
-    assert engine.state_of(A) is HopState.UNKNOWN
+    assert engine.adjacency.state_of(A) is HopState.UNKNOWN
     deliver(engine, A, now=1.2, began=0.9, kind=OutcomeKind.CONNECT_FAILED)  # of the machine before
-    assert engine.state_of(A) is HopState.UNKNOWN
+    assert engine.adjacency.state_of(A) is HopState.UNKNOWN
     assert {link.hop: link.samples for link in engine.links(now=1.2)} == {"host:a": 0, "host:b": 1}
 
 
@@ -70,7 +70,7 @@ def test_an_attempt_that_ends_on_a_removed_exit_is_ignored(engine: RoutingEngine
     engine.begin(B, CLASS, now=0.9)
     engine.reconfigure([route("a")], exits("a"), now=1.0)
     deliver(engine, B, now=1.1, began=0.9, kind=OutcomeKind.CONNECT_FAILED)
-    assert engine.state_of(B) is None
+    assert engine.adjacency.state_of(B) is None
 
 
 def test_classes_with_a_new_exit_are_woken(engine: RoutingEngine) -> None:

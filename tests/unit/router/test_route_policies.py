@@ -53,8 +53,8 @@ def meet(engine: RoutingEngine, *others: NodeRecord) -> None:
 
 def usable_hops(engine: RoutingEngine, class_id: str = CLASS) -> list[str]:
     """Return the hops that mail of the class may use."""
-    decision = engine.decide(RouteQuery(class_id), now=0.0)
-    view = engine.view(class_id, now=0.0)
+    decision = engine.dry_runs.decide(RouteQuery(class_id), now=0.0)
+    view = engine.views.find(class_id, now=0.0)
     peers = [
         item.hop for item in decision.candidates if item.rank_there is not None and item.hop.id.startswith("peer:")
     ]
@@ -62,7 +62,7 @@ def usable_hops(engine: RoutingEngine, class_id: str = CLASS) -> list[str]:
 
 
 def verdict(engine: RoutingEngine, hop: Hop, class_id: str = CLASS) -> tuple[CandidateVerdict, str]:
-    candidates = engine.decide(RouteQuery(class_id), now=0.0).candidates
+    candidates = engine.dry_runs.decide(RouteQuery(class_id), now=0.0).candidates
     return next((item.verdict, item.reason) for item in candidates if item.hop == hop)
 
 
@@ -156,30 +156,30 @@ def test_without_transit_mail_leaves_by_own_exits_or_waits() -> None:
     meet(engine, relay(2, "a"))
     assert usable_hops(engine) == ["host:a"]
     fail(engine, host("a"), now=0.0)
-    decision = engine.decide(RouteQuery(CLASS), now=0.0)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.0)
     assert (decision.chosen, decision.rule) == (None, "policy: transit no")
 
 
 def test_the_hold_names_every_rule_that_keeps_mail_from_a_way_that_is_there() -> None:
     engine = build(RoutePolicy(require_tags=("eu",), tls_min=TlsLevel.VERIFIED), a=US, b=EU)
-    decision = engine.decide(RouteQuery(CLASS), now=0.0)
+    decision = engine.dry_runs.decide(RouteQuery(CLASS), now=0.0)
     assert decision.rule == "policy: require_tags eu, tls_min verified"
 
 
 def test_the_policy_is_not_blamed_when_what_it_leaves_out_is_dead_too() -> None:
     engine = build(RoutePolicy(require_tags=("eu",)), a=EU, b=US)
     fail(engine, host("a"), now=0.0)
-    assert engine.decide(RouteQuery(CLASS), now=0.0).rule == "policy: require_tags eu"
+    assert engine.dry_runs.decide(RouteQuery(CLASS), now=0.0).rule == "policy: require_tags eu"
     fail(engine, host("b"), now=0.0)
-    assert engine.decide(RouteQuery(CLASS), now=0.0).rule == "hold: no path"
+    assert engine.dry_runs.decide(RouteQuery(CLASS), now=0.0).rule == "hold: no path"
 
 
 def test_a_tag_that_another_relay_gets_opens_the_way() -> None:
     engine = build(RoutePolicy(require_tags=("eu",)), via=("a",))
     meet(engine, relay(2, "a", EU))
-    assert engine.decide(RouteQuery(CLASS), now=0.0).rule == "policy: require_tags eu"
+    assert engine.dry_runs.decide(RouteQuery(CLASS), now=0.0).rule == "policy: require_tags eu"
     meet(engine, relay(2, "a", EU, tags=("eu",)))
-    assert engine.decide(RouteQuery(CLASS), now=0.0).chosen == peer(2)
+    assert engine.dry_runs.decide(RouteQuery(CLASS), now=0.0).chosen == peer(2)
 
 
 def test_the_classes_and_terms_of_an_exit_are_advertised() -> None:
@@ -196,7 +196,7 @@ def test_the_classes_and_terms_of_an_exit_are_advertised() -> None:
 def test_bound_and_what_if_keep_to_the_policy() -> None:
     engine = build(RoutePolicy(require_tags=("eu",)), a=EU, b=US)
     meet(engine, relay(2, "a", EU), relay(3, "b", US, tags=("eu",)))
-    explanation = engine.explain(RouteQuery(CLASS), now=0.0)()
+    explanation = engine.dry_runs.explain(RouteQuery(CLASS), now=0.0)()
     assert explanation.paths == ("r1 -> host:a",)
     (answer,) = engine.explanations.what_if(
         Hypothesis(exits_down=frozenset({host("a")})), now=0.0, load_mps=10, at=[node_id(1)]
@@ -209,10 +209,10 @@ def test_bound_and_what_if_keep_to_the_policy() -> None:
 def test_a_reserve_reduces_the_planned_and_the_advertised_capacity() -> None:
     whole, half = build(RoutePolicy(), a=NO_TERMS), build(RoutePolicy(), a=NO_TERMS, reserve=0.5)
     assert half.links(now=0.0)[0].capacity_mmps == pytest.approx(whole.links(now=0.0)[0].capacity_mmps / 2, abs=1)
-    assert half.explain(RouteQuery(CLASS), now=0.0)().bound_mps == pytest.approx(
-        whole.explain(RouteQuery(CLASS), now=0.0)().bound_mps / 2
+    assert half.dry_runs.explain(RouteQuery(CLASS), now=0.0)().bound_mps == pytest.approx(
+        whole.dry_runs.explain(RouteQuery(CLASS), now=0.0)().bound_mps / 2
     )
-    assert half.decide(RouteQuery(CLASS), now=0.0).chosen == host("a")
+    assert half.dry_runs.decide(RouteQuery(CLASS), now=0.0).chosen == host("a")
 
 
 # -- direct delivery ---------------------------------------------------------------------------------------------------

@@ -87,7 +87,7 @@ def test_a_node_that_has_sent_nothing_uses_and_shows_what_the_others_have_met():
     cluster = ScoredCluster(3)
     cluster.meet(DEFERRED, (1, 2))
     assert cluster.show().reason == "its reliability is only 82%, with the reports of other nodes"
-    assert cluster.nodes[0].graph(CLASS, cluster.now)[peer(1).id][POOR.id]["reliability"] == 0.818
+    assert cluster.nodes[0].graphs.get(CLASS, cluster.now)[peer(1).id][POOR.id]["reliability"] == 0.818
     assert cluster.send(10) == {HEALTHY: 10}
 
 
@@ -120,7 +120,7 @@ def test_one_bad_link_does_not_cost_a_host_the_mail_of_other_nodes(cost, count):
 def test_only_much_harm_moves_mail_to_a_costlier_host(failure, one_in, keys, count):
     cluster = ScoredCluster(**{"cost": 10} | keys)
     cluster.meet(failure, one_in=one_in, count=99)
-    assert [host.better for host in cluster.nodes[0].list_yielding(cluster.now)] == [HEALTHY] * (count < 50)
+    assert [host.better for host in cluster.nodes[0].dry_runs.list_yielding(cluster.now)] == [HEALTHY] * (count < 50)
     assert cluster.send(50)[POOR] == count
 
 
@@ -155,8 +155,8 @@ def test_a_harmful_host_takes_late_mail_only_while_the_better_one_is_busy():
 def test_a_harmful_host_takes_all_mail_if_it_is_alone():
     cluster = ScoredCluster(cost=10)
     cluster.meet(REPLY_LOST)
-    cluster.nodes[0].drain_hop(HEALTHY, "by an operator", cluster.now)
-    assert cluster.nodes[0].list_yielding(cluster.now) == []
+    cluster.nodes[0].orders.drain_hop(HEALTHY, "by an operator", cluster.now)
+    assert cluster.nodes[0].dry_runs.list_yielding(cluster.now) == []
     assert cluster.send(20) == {POOR: 20}
 
 

@@ -112,7 +112,10 @@ def test_the_next_tier_takes_over_at_once_from_one_that_is_down_or_has_failed_th
     assert engine.pick(RouteQuery(CLASS, avoid=(A,)), now=1.0) == Pick(B, Rule.NEXT_IN_TURN)
     fail(engine, A, now=1.0)
     assert engine.pick(RouteQuery(CLASS), now=1.1) == Pick(B, Rule.NEXT_IN_TURN)
-    assert [tier.state for tier in engine.decide(RouteQuery(CLASS), now=1.1).tiers] == [TierState.OUT, TierState.FIRST]
+    assert [tier.state for tier in engine.dry_runs.decide(RouteQuery(CLASS), now=1.1).tiers] == [
+        TierState.OUT,
+        TierState.FIRST,
+    ]
 
 
 def test_a_cheap_host_of_another_relay_comes_first_until_its_quota_is_used_up():
@@ -179,7 +182,7 @@ def test_a_host_gets_its_share_whatever_its_tier(shares, cost, sent):
     engine = build(with_terms(CHEAP, share=shares[0]), with_terms(EXPENSIVE, cost=cost, share=shares[1]))
     counted = send(engine, count=200)
     assert (counted["a"], counted["b"]) == pytest.approx(sent, abs=1)
-    shown = {item.hop: item.share for item in engine.decide(RouteQuery(CLASS), now=21.0).candidates}
+    shown = {item.hop: item.share for item in engine.dry_runs.decide(RouteQuery(CLASS), now=21.0).candidates}
     assert shown[B] == pytest.approx(shares[1])
 
 
@@ -194,9 +197,11 @@ def test_no_mail_waits_for_a_share_and_only_a_little_is_made_up_for():
 def test_the_graph_and_the_ranking_prefer_the_cheaper_host():
     engine = build(CHEAP, EXPENSIVE, via="abc")
     meet(engine, replace(link(C), cost=20))
-    graph = engine.graph(CLASS, now=1.0)
+    graph = engine.graphs.get(CLASS, now=1.0)
     assert [graph.edges[edge]["weight"] for edge in graph.edges if edge[1].startswith("host:")] == [1, 11, 21]
-    shown = [(item.hop, item.tier, item.share) for item in engine.decide(RouteQuery(CLASS), now=1.0).candidates]
+    shown = [
+        (item.hop, item.tier, item.share) for item in engine.dry_runs.decide(RouteQuery(CLASS), now=1.0).candidates
+    ]
     assert shown == [(A, 1, 1), (B, 2, 0), (peer(2), 3, 0)]
 
 
@@ -229,7 +234,7 @@ def test_a_route_with_a_choice_leaves_an_exit_to_one_without():
     engine = build_competing_classes()
     engine.backlogs.set_own(CLASS, count=100)
     assert engine.pick(RouteQuery(CLASS), now=1.0) == NoHop(Obstacle.NO_SLOT)
-    assert "left to another route" in engine.decide(RouteQuery(CLASS), now=1.0).candidates[0].reason
+    assert "left to another route" in engine.dry_runs.decide(RouteQuery(CLASS), now=1.0).candidates[0].reason
     assert pick_hop(engine, RouteQuery("one"), now=1.0) == A
     assert pick_hop(engine, RouteQuery(CLASS), now=3.5) == A, "the other route has stopped asking"
 

@@ -29,7 +29,7 @@ def engine_with(*others: NodeRecord, direct: bool = False) -> RoutingEngine:
 
 def test_the_graph_has_the_documented_attributes() -> None:
     flaky = replace(link(host("b")), availability_permille=800, reliability_permille=625, cost=3, tags=("eu",))
-    graph = engine_with(record(2, [flaky])).graph(CLASS, now=0.0)
+    graph = engine_with(record(2, [flaky])).graphs.get(CLASS, now=0.0)
     assert graph.graph == {"source": ONE, "class_id": CLASS, "database_root": "root"}
     assert list(graph.edges) == [(ONE, "host:a"), (ONE, TWO), (TWO, "host:b")]
     assert graph.nodes[TWO] == {"name": "r2", "kind": "relay", "zone": "default", "tags": (), "transit": True}
@@ -53,17 +53,17 @@ def test_the_graph_has_the_documented_attributes() -> None:
 def test_a_dead_node_has_no_edges(class_id: str) -> None:
     dead = record(2, [link(host("b")), link(peer(1))])
     engine = engine_with(dead)
-    assert engine.graph(class_id, now=0.0).has_edge(TWO, "host:b")
+    assert engine.graphs.get(class_id, now=0.0).has_edge(TWO, "host:b")
     engine.apply(Snapshot("root", (record(1), dead), away=(dead.node_id,)), now=1.0)
-    assert list(engine.graph(class_id, now=2.0).out_edges(TWO)) == []
+    assert list(engine.graphs.get(class_id, now=2.0).out_edges(TWO)) == []
 
 
 @pytest.mark.parametrize("class_id", ["", CLASS])
 def test_the_graph_has_the_ends_but_not_the_edge_of_an_unusable_link(class_id: str) -> None:
     engine = engine_with(record(2, [link(host("b"), LinkStatus.DOWN), link(peer(3))]), record(3, no_transit=True))
-    assert engine.graph(class_id, now=0.0).has_edge(ONE, "host:a")
+    assert engine.graphs.get(class_id, now=0.0).has_edge(ONE, "host:a")
     engine.record(AttemptOutcome(host("a"), OutcomeKind.CONNECT_FAILED, began=0.0, probe=True), CLASS, now=0.1)
-    graph = engine.graph(class_id, now=0.1)
+    graph = engine.graphs.get(class_id, now=0.1)
     assert list(graph.edges) == [(ONE, TWO)]
     assert list(graph) == ["host:a", "host:b", ONE, TWO, THREE]
 
@@ -72,21 +72,21 @@ def test_the_graph_of_a_class_keeps_to_its_policy() -> None:
     tagged = record(3, [replace(link(host("b")), tags=("eu",))])
     engine = engine_with(record(2, [link(host("b"))]), replace(tagged, info=replace(tagged.info, tags=("eu",))))
     engine.reconfigure([RouteRule(CLASS, ("*",), ("a", "b"), RoutePolicy(require_tags=("eu",)))], exits=[], now=0.0)
-    assert list(engine.graph(CLASS, now=0.0).edges) == [(ONE, THREE), (THREE, "host:b")]
+    assert list(engine.graphs.get(CLASS, now=0.0).edges) == [(ONE, THREE), (THREE, "host:b")]
 
 
 def test_a_relay_that_delivers_to_mx_hosts_reaches_every_domain() -> None:
     engine = engine_with(record(2, direct_mx=True), direct=True)
-    assert list(engine.graph("mx:example.org", now=0.0).pred["mx:example.org"]) == [ONE, TWO]
-    assert engine.graph(class_id="", now=0.0).has_edge(TWO, "mx:*")
+    assert list(engine.graphs.get("mx:example.org", now=0.0).pred["mx:example.org"]) == [ONE, TWO]
+    assert engine.graphs.get(class_id="", now=0.0).has_edge(TWO, "mx:*")
 
 
 def test_the_graph_of_a_class_is_built_once_a_second_and_not_for_each_message() -> None:
     engine = engine_with(record(2, [link(host("b"))]))
-    first = engine.graph(CLASS, now=0.0)
+    first = engine.graphs.get(CLASS, now=0.0)
     engine.apply(Snapshot("next", (record(1), record(2, [link(host("b"), capacity_mmps=7000)]))), now=0.5)
-    assert engine.graph(CLASS, now=0.9) is first
-    assert engine.graph(CLASS, now=1.0)[TWO]["host:b"]["capacity_mps"] == 7
+    assert engine.graphs.get(CLASS, now=0.9) is first
+    assert engine.graphs.get(CLASS, now=1.0)[TWO]["host:b"]["capacity_mps"] == 7
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_the_graph_of_a_class_is_built_once_a_second_and_not_for_each_message() 
     ],
 )
 def test_only_a_copy_of_the_graph_can_be_changed(change: Callable[[Any], object]) -> None:
-    graph = engine_with(record(2, [link(host("b"))])).graph(CLASS, now=0.0)
+    graph = engine_with(record(2, [link(host("b"))])).graphs.get(CLASS, now=0.0)
     before = format_json(graph)
     with pytest.raises(nx.NetworkXError):
         change(graph)
@@ -113,7 +113,7 @@ def test_only_a_copy_of_the_graph_can_be_changed(change: Callable[[Any], object]
 
 
 def test_the_algorithms_of_networkx_take_the_read_only_graph() -> None:
-    graph = engine_with(record(2, [link(host("b"), capacity_mmps=2000)])).graph(CLASS, now=0.0)
+    graph = engine_with(record(2, [link(host("b"), capacity_mmps=2000)])).graphs.get(CLASS, now=0.0)
     assert nx.shortest_path(graph, ONE, "host:b", weight="weight") == [ONE, TWO, "host:b"]
     assert nx.maximum_flow_value(graph, ONE, "host:b", capacity="capacity_mps") == 2
     assert list(nx.articulation_points(graph.to_undirected())) == [TWO, ONE]
@@ -121,7 +121,7 @@ def test_the_algorithms_of_networkx_take_the_read_only_graph() -> None:
 
 def awkward_graph() -> Any:
     node = record(2, [link(Hop.parse(f"mx:{AWKWARD}")), replace(link(host("b")), tags=("eu", "paid"))])
-    return engine_with(replace(node, info=replace(node.info, name=f"{AWKWARD}\x01"))).graph(class_id="", now=0.0)
+    return engine_with(replace(node, info=replace(node.info, name=f"{AWKWARD}\x01"))).graphs.get(class_id="", now=0.0)
 
 
 def test_json_is_read_back_by_networkx() -> None:

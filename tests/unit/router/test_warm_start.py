@@ -171,16 +171,16 @@ def test_the_window_of_a_running_relay_ages_too() -> None:
     provider.deliver(count=600)
     for days in (1, 2, 30):
         provider.rest(days * DAY_S)
-        slots.append(provider.engine.free_slots(A, provider.now))
+        slots.append(provider.engine.adjacency.free_slots(A, provider.now))
     assert slots == [50, 25, 5]
 
 
 def test_a_relay_learns_from_peers_with_the_same_account() -> None:
     engine = restart(report=None)
     receive_reports(engine, [taken(count=50, account="another")], now=1.0)
-    assert engine.free_slots(A, now=1.0) == 5
+    assert engine.adjacency.free_slots(A, now=1.0) == 5
     receive_reports(engine, [taken(count=50), None], now=2.0)
-    assert (engine.free_slots(A, now=2.0), engine.links(now=2.0)[0].taken) == (16, None)
+    assert (engine.adjacency.free_slots(A, now=2.0), engine.links(now=2.0)[0].taken) == (16, None)
 
 
 def test_a_relay_that_looks_for_its_cluster_does_not_take_all_connections() -> None:
@@ -197,7 +197,7 @@ def test_mx_hosts_are_not_remembered() -> None:
     engine.limits.set_wall_clock(WALL, now=0.0)
     engine.limits.warm_start.restore({domain.id: taken(count=20, account="")}, listens_until=0.0)
     engine.on_timer(now=0.0)
-    assert (engine.free_slots(domain, now=0.0), engine.limits.warm_start.known()) == (2, {})
+    assert (engine.adjacency.free_slots(domain, now=0.0), engine.limits.warm_start.known()) == (2, {})
 
 
 @pytest.mark.slow
@@ -233,12 +233,12 @@ def test_a_host_that_refuses_every_connection_is_down_and_starts_slowly_afterwar
     provider.connections_max = 1000
     provider.deliver(count=4)
     provider.rest(seconds=1)
-    assert engine.state_of(A) is HopState.UP
-    assert engine.free_slots(A, provider.now) < 10
+    assert engine.adjacency.state_of(A) is HopState.UP
+    assert engine.adjacency.free_slots(A, provider.now) < 10
 
 
 def test_a_probe_that_is_refused_beside_a_backlog_does_not_count_as_a_failure() -> None:
     engine = restart(taken(count=50))
     engine.begin(A, CLASS, now=0.0, count=50)
     engine.record(replace(REFUSED, probe=True), class_id="", now=0.1)
-    assert engine.state_of(A) is HopState.UNKNOWN
+    assert engine.adjacency.state_of(A) is HopState.UNKNOWN

@@ -126,7 +126,7 @@ def test_a_single_fast_host_is_filled_within_seconds() -> None:
     world.offer(relay=0, rate_mps=200, until=10)
     world.run(until=10)
     assert world.throughput(start=2, end=10) == pytest.approx(80, rel=0.03)
-    assert world.engines[0].decide(RouteQuery(CLASS), world.now).candidates[0].window >= 3
+    assert world.engines[0].dry_runs.decide(RouteQuery(CLASS), world.now).candidates[0].window >= 3
 
 
 def test_held_mail_goes_when_the_engine_says_that_something_changed() -> None:

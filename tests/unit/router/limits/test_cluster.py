@@ -31,7 +31,7 @@ def test_a_full_host_is_left_for_the_backup_until_it_has_room() -> None:
         assert pick_hop(engine, RouteQuery(CLASS), now=1.0) == A
         succeed(engine, A, now=1.0)
     assert pick_hop(engine, RouteQuery(CLASS), now=2.0) == B
-    reasons = {item.hop: item.reason for item in engine.decide(RouteQuery(CLASS), now=2.0).candidates}
+    reasons = {item.hop: item.reason for item in engine.dry_runs.decide(RouteQuery(CLASS), now=2.0).candidates}
     assert reasons[A] == "its quota of 2/hour is used up; 2 of 2/hour used, begins to renew by 1970-01-01 01:01:00 UTC"
     assert not engine.on_timer(now=3599.0).recovered
     assert engine.on_timer(now=3661.0).recovered == (A,)
@@ -115,7 +115,7 @@ def test_throttling_with_421_is_no_failure_of_the_host() -> None:
     engine = build(limited())
     for second in range(1, 30):
         throttle(engine, now=second, kind=OutcomeKind.HOP_TEMPFAIL)
-    assert engine.state_of(A) is HopState.UP
+    assert engine.adjacency.state_of(A) is HopState.UP
 
 
 @pytest.mark.parametrize(
@@ -220,5 +220,5 @@ def test_a_reload_that_removes_or_raises_a_quota_makes_its_mail_due(sent: int, l
 def test_the_longest_of_two_used_up_quotas_is_named() -> None:
     engine = build(limited("1/hour", "1/day"))
     succeed(engine, A, now=1.0)
-    (candidate,) = engine.decide(RouteQuery(CLASS), now=2.0).candidates
+    (candidate,) = engine.dry_runs.decide(RouteQuery(CLASS), now=2.0).candidates
     assert candidate.reason.startswith("its quota of 1/day is used up")

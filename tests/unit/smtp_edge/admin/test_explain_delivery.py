@@ -17,13 +17,13 @@ def test_a_held_host_needs_to_take_mail_again_also_while_it_is_due_to_be_tested(
     refuse(engine, "a")
     need = f"to take such mail again: refuses mail of route {CLASS} for 1 s: 550 no (about account)"
     for verdict in (CandidateVerdict.REFUSING, CandidateVerdict.CHOSEN):
-        (candidate,) = engine.decide(RouteQuery(CLASS), 1.0).candidates
+        (candidate,) = engine.dry_runs.decide(RouteQuery(CLASS), 1.0).candidates
         assert (candidate.verdict, describe_need(candidate).need) == (verdict, need)
         engine.on_timer(1.0)
 
 
 def test_a_dead_host_needs_to_answer_also_while_its_probe_takes_the_only_slot() -> None:
-    (candidate,) = build_engine(1).decide(RouteQuery(CLASS), 1.0).candidates
+    (candidate,) = build_engine(1).dry_runs.decide(RouteQuery(CLASS), 1.0).candidates
     probed = replace(candidate, verdict=CandidateVerdict.NO_SLOT, state=HopState.DOWN, reason="")
     assert describe_need(probed).need == "to answer the next probe"
 
@@ -31,5 +31,5 @@ def test_a_dead_host_needs_to_answer_also_while_its_probe_takes_the_only_slot() 
 def test_a_host_that_refuses_mail_stays_in_its_tier() -> None:
     engine = build_engine(1)
     refuse(engine, "a")
-    (candidate,) = engine.decide(RouteQuery(CLASS), 1.0).candidates
+    (candidate,) = engine.dry_runs.decide(RouteQuery(CLASS), 1.0).candidates
     assert (candidate.verdict, candidate.tier) == (CandidateVerdict.REFUSING, 1)

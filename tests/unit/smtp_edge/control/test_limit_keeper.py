@@ -80,7 +80,7 @@ def test_saved_connections_are_used_unless_they_are_damaged(
     (tmp_path / "limits.json").write_text(json.dumps({"host:a": {"recipients_max": 0, "taken": taken}}))
     engine = Node(tmp_path).engine
     engine.on_timer(1.0)
-    assert engine.free_slots(host("a"), 1.0) == slots
+    assert engine.adjacency.free_slots(host("a"), 1.0) == slots
 
 
 @pytest.mark.parametrize("text", ["[{", "[1]", '{"host:a": 5, "host:a messages/day": {"counts": {"x": [[1e999, 1]]}}}'])

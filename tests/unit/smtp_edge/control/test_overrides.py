@@ -104,10 +104,10 @@ async def test_a_host_is_drained_here_and_by_its_name(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     assert await desk.overrides.drain_host("a", "root")
     assert not await desk.overrides.drain_host("a", "root")
-    assert desk.engine.state_of(A) is HopState.DRAINING
+    assert desk.engine.adjacency.state_of(A) is HopState.DRAINING
     assert [change.transitions[0].after for change in desk.acts] == [HopState.DRAINING]
     assert await desk.overrides.undrain_host("a", "root")
-    assert desk.engine.state_of(A) is HopState.HALF_OPEN
+    assert desk.engine.adjacency.state_of(A) is HopState.HALF_OPEN
     assert desk.told[0] == "smart host a is being drained (by root)"
     with pytest.raises(OrderError, match="there is no smart host 'c' here; there are: a, b"):
         await desk.overrides.drain_host("c", "root")
@@ -122,7 +122,7 @@ async def test_all_orders_are_back_after_a_restart(tmp_path: Path) -> None:
     await after.overrides.restore()
     assert after.overrides.orders == before.overrides.orders
     assert after.drains == [(True, True)]
-    assert after.engine.state_of(A) is HopState.DRAINING
+    assert after.engine.adjacency.state_of(A) is HopState.DRAINING
     assert after.engine.views.pins["default"].until == pytest.approx(500.0)
     assert after.told == []
 
@@ -153,7 +153,9 @@ async def test_orders_follow_a_configuration_that_changes(tmp_path: Path) -> Non
     await desk.overrides.pin("default", B, 600, "root")
     desk.engine.reconfigure([RouteRule("default", ("*",), ("a",))], [ExitHop(A, "a")], desk.time, replaced=[A])
     await desk.overrides.adapt(["a"])
-    assert desk.engine.state_of(A) is HopState.DRAINING  # another machine now, and the order is about the name
+    assert (
+        desk.engine.adjacency.state_of(A) is HopState.DRAINING
+    )  # another machine now, and the order is about the name
     assert desk.engine.views.pins == {}
     assert load_file(desk.path)[0] == desk.overrides.orders
     assert (list(desk.overrides.orders.hosts), desk.overrides.orders.pins) == (["a"], {})

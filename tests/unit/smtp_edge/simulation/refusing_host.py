@@ -10,4 +10,4 @@ DOMAINS = ("one.test", "two.test", "three.test")
 def is_named(mesh: Mesh) -> bool:
     """Return True if `health` would report the host."""
     hop, engine = Hop.parse("host:h0"), mesh.relays["a"].engine
-    return engine.state_of(hop) is HopState.REFUSING or engine.suspensions.refuses(hop, "default")
+    return engine.adjacency.state_of(hop) is HopState.REFUSING or engine.suspensions.refuses(hop, "default")

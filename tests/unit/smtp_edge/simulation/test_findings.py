@@ -132,7 +132,10 @@ def test_a_relay_that_has_left_is_missed_only_for_its_mail(mesh: Mesh) -> None:
     send(mesh.run(1), "c", 2)
     mesh.stop("b", at=2)
     assert read(mesh.run(10)) == []
-    assert [it.label for it in mesh.relays["a"].engine.row("default", mesh.now).decision.candidates] == ["out", "c"]
+    assert [it.label for it in mesh.relays["a"].engine.dry_runs.row("default", mesh.now).decision.candidates] == [
+        "out",
+        "c",
+    ]
     mesh.stop("c")
     assert read(mesh.run(10)) == [("node-stopped:c", "warning", 0)]
 

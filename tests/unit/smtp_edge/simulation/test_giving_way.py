@@ -31,11 +31,11 @@ def test_a_late_host_keeps_only_bulk_mail_and_returns_without_advice_to_resend(m
     mesh.load("r", 3)
     mesh.run(10)
     assert (mesh.late, mesh.delivered > 20) == (0, True)
-    (row,) = (it for it in relay.engine.row("default", relay.now()).decision.candidates if it.hop == MAIN)
+    (row,) = (it for it in relay.engine.dry_runs.row("default", relay.now()).decision.candidates if it.hop == MAIN)
     assert (row.state, row.verdict, int(row.arrival_s)) == ("late", "outranked", delay_s)
     listed = mesh._runner.run(relay.call(lambda node: Calls(node).answer("ListLinks", pb.ListLinksRequest())))
     assert {link.hop: link.condition for link in listed.links} == {MAIN.id: "late", SPARE.id: "up"}
-    graph = relay.engine.graph("default", relay.now())
+    graph = relay.engine.graphs.get("default", relay.now())
     assert graph.nodes[MAIN.id]["yields"]
     assert graph.edges[graph.graph["source"], MAIN.id]["arrival_s"] == row.arrival_s
     assert relay.engine.pick(RouteQuery("default", is_bulk=True), relay.now()).hop == MAIN

@@ -35,7 +35,7 @@ def test_each_process_of_a_relay_has_the_calls_and_answers_of_its_engine(recorde
 def test_a_call_that_the_engine_makes_itself_is_left_out(recorded):
     (_, second), _ = recorded
     count = len(second.calls)
-    second.engine.row("default", now=6.0)  # it calls `decide`
+    second.engine.dry_runs.row("default", now=6.0)  # it calls `decide`
     assert [call.method for call in second.calls[count:]] == ["row"]
 
 

@@ -33,7 +33,7 @@ def test_a_node_forgets_the_domains_for_which_no_mail_waits(mesh: Mesh) -> None:
     declare_domains(mesh)
     mesh.run(310)
     node = mesh.relays["a"].node
-    assert ([link.hop.id for link in node.engine.measured_links()], node.engine.class_ids) == (
+    assert ([link.hop.id for link in node.engine.measured_links()], node.engine.views.class_ids) == (
         ["mx:z.test"],
         ["mx:z.test"],
     )

@@ -22,7 +22,7 @@ def cluster(mesh: Mesh) -> Mesh:
 
 def choose(mesh: Mesh) -> tuple[str, str]:
     relay = mesh.relays["a"]
-    decision = relay.engine.decide(RouteQuery("default"), relay.node.world.now())
+    decision = relay.engine.dry_runs.decide(RouteQuery("default"), relay.node.world.now())
     return decision.candidates[0].label, decision.rule
 
 

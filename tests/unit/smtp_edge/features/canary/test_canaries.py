@@ -87,7 +87,7 @@ def test_mail_waits_rather_than_take_a_host_that_is_set_aside_even_after_all_rel
     assert (mesh.delivered, mesh.bounced, mesh.queued) == (0, 0, mesh.accepted)
     assert list_causes(mesh) == [("exit-set-aside", "a", 2)]
     relay = mesh.relays["r1"]
-    decision = relay.engine.decide(RouteQuery("default"), relay.now())
+    decision = relay.engine.dry_runs.decide(RouteQuery("default"), relay.now())
     assert "set aside" in next(it.reason for it in decision.candidates if it.hop.name == "a")
     assert [hop.name for tier in decision.tiers for hop in tier.exits] == ["b"]
     mesh.swallow("a", share=0)

@@ -274,7 +274,7 @@ async def test_a_kill_in_the_middle_loses_no_time_and_leaves_a_doubt(tmp_path: P
 def test_mail_that_is_pinned_to_a_busy_peer_may_leave() -> None:
     engine = build_engine(1)
     engine.apply(Snapshot("view", (record(1), record(2, [link(host("a"))]))), 0)
-    engine.draining = True
-    engine.pin("default", peer(2), 60, 0)
-    engine.begin(peer(2), "default", 0, count=engine.free_slots(peer(2), 0))
+    engine.orders.draining = True
+    engine.orders.pin("default", peer(2), 60, 0)
+    engine.begin(peer(2), "default", 0, count=engine.adjacency.free_slots(peer(2), 0))
     assert handover_module.may_leave(engine, "default", 0)
