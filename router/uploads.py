@@ -18,6 +18,29 @@ SIZE_CLASS_BOUNDS = tuple(UPLOAD_BYTES_MIN * 8**power for power in range(5))
 SIZE_CLASS_COUNT = len(SIZE_CLASS_BOUNDS) + 1
 
 
+def is_upload(size_bytes: float) -> bool:
+    """Return True if a message is large enough to be measured, and to wait for a line."""
+    return size_bytes >= UPLOAD_BYTES_MIN
+
+
+def fits(size_bytes: int, bytes_by_class: Sequence[int], allowance_bytes: float, spare_count: int) -> bool:
+    """Return True if the bytes ahead of a message are within the allowance, or within some further messages like it."""
+    return count_ahead(size_bytes, bytes_by_class) <= max(allowance_bytes, spare_count * size_bytes)
+
+
+def count_ahead(size_bytes: int, bytes_by_class: Sequence[int]) -> int:
+    """Return the bytes behind which a message waits."""
+    return sum(bytes_by_class[: classify_size(size_bytes) + 1])
+
+
+def format_bit_rate(bytes_per_s: float) -> str:
+    """Format bytes a second as lines are sold: `640 kbit/s`, `2.0 Mbit/s`, `120 Mbit/s`."""
+    megabits = bytes_per_s * 8 / 1e6
+    if megabits < 1:
+        return f"{megabits * 1000:.0f} kbit/s"
+    return f"{megabits:.1f} Mbit/s" if megabits < 10 else f"{megabits:.0f} Mbit/s"
+
+
 def classify_size(size_bytes: float) -> int:
     """Return the size class of a message, from 0 for the smallest."""
     return bisect_right(SIZE_CLASS_BOUNDS, size_bytes)
@@ -64,11 +87,11 @@ class LineLoad:
 
     def count_ahead(self, size_bytes: int) -> int:
         """Return the bytes behind which a message waits."""
-        return sum(self.bytes_by_class[: classify_size(size_bytes) + 1])
+        return count_ahead(size_bytes, self.bytes_by_class)
 
     def has_room(self, size_bytes: int, target_delay_s: float) -> bool:
         """Return True if a message may begin, because the bytes ahead of it need at most this time."""
-        return self.count_ahead(size_bytes) <= max(target_delay_s * self.bytes_per_s, self.spare_count * size_bytes)
+        return fits(size_bytes, self.bytes_by_class, target_delay_s * self.bytes_per_s, self.spare_count)
 
     def estimate_finish_s(self, size_bytes: int) -> float:
         """Return the seconds after which a message that begins now will have passed."""

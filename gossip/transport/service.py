@@ -18,6 +18,7 @@ import grpc
 import structlog
 
 from gossip.linkstate import NodeId, NodeInfo, Snapshot, WaitingMail, is_named
+from gossip.machines import machine_name
 from gossip.pki.expiry import CertificateEnd, CertificateKind, find_ending, find_ends
 from gossip.pki.identity import Identity, IdentityError, Member
 from gossip.protocol.effects import Effects
@@ -236,7 +237,7 @@ class GossipService(Gossip):
                 await asyncio.gather(*map(resolve, self._seeds.list_names()))
         infos = filter(None, map(self._machine.database.info, self._view.known_peers()))
         names = self._settings.no_direct_link
-        closed = {info.gossip_address for info in infos if is_named(info.machine or info.name, names)}
+        closed = {info.gossip_address for info in infos if is_named(machine_name(info), names)}
         return await recall(self._identity, (address for address in self.list_addresses() if address not in closed))
 
     def find_memos(self, node: NodeId) -> list[bytes]:
@@ -266,8 +267,8 @@ class GossipService(Gossip):
     def is_distant(self, node: NodeId) -> bool:
         return self._entrances.is_distant(node)
 
-    def needs_reserve(self, node: NodeId) -> bool:
-        return super().needs_reserve(node) and not self._entrances.has_regular_path(node)
+    def calls_pass_reserve(self, node: NodeId) -> bool:
+        return super().calls_pass_reserve(node) and not self._entrances.has_regular_path(node)
 
     def estimate_delay_s(self, node: NodeId) -> float:
         return self._entrances.estimate_delay_s(node)

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import pairwise
 
 from gossip.linkstate import NodeId, NodeRecord
+from gossip.machines import machine_name
 from router.choice.demotion import Demotion
 from router.choice.direct import DirectDelivery
 from router.choice.load.backlog import Backlogs
@@ -37,7 +38,7 @@ from router.explain.whatif import Hypothesis, WhatIfAnswer
 from router.health.live_peers import is_live_peer
 from router.limits.direct_users import list_standby, rank_users
 from router.limits.limiter import Limiter
-from router.limits.presence import name_machine
+from router.limits.presence import identify_machine
 from router.links.adjacency import Adjacency
 from router.links.cluster_limits import ClusterLimits
 from router.links.fault_list import OTHER_CLASS
@@ -334,7 +335,7 @@ class Explanations:
             for node in others:
                 needs_this_node = node.node_id in with_path and node.node_id not in with_other_path
                 if needs_this_node and _may_have_mail(node, class_id, topology.routes_digest):
-                    names.add(node.info.machine or node.info.name)
+                    names.add(machine_name(node.info))
         return sorted(names)
 
     def _freeze_arcs(
@@ -395,7 +396,7 @@ class Explanations:
         for node in self.views.snapshot.nodes:
             if node.node_id in serving:
                 for hop_id in list_standby(node):
-                    standby[hop_id][node.node_id] = name_machine(node)
+                    standby[hop_id][node.node_id] = identify_machine(node)
         for hop_id, link in self.adjacency.permanent.items():
             limiter = link.limiter or Limiter(hop_id)
             rate_share, quota_share = self.limits.estimate_shares(link.hop, dead, now)

@@ -5,6 +5,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from gossip.linkstate import HOST_PREFIX
+from gossip.machines import machine_name
 from router.choice.views.class_views import ClassViews
 from router.choice.views.peer_network import PeerNetwork
 from router.explain.barriers import Barrier, find_barriers
@@ -27,12 +28,12 @@ class ReserveUse(NamedTuple):
 class ReserveWatch:
     """Keeps the use of reserves from their first message until no class needs one, however rare the mail is.
 
-    `needs_reserve` says whether a new message of a class would take one at some time.
+    `would_take_reserve` says whether a new message of a class would take one at some time.
     """
 
-    def __init__(self, views: ClassViews, needs_reserve: Callable[[str, float], bool]) -> None:
+    def __init__(self, views: ClassViews, would_take_reserve: Callable[[str, float], bool]) -> None:
         self._views = views
-        self._needs_reserve = needs_reserve
+        self._would_take_reserve = would_take_reserve
         self._use: ReserveUse | None = None
 
     def review(self, now: float) -> ReserveUse | None:
@@ -50,7 +51,7 @@ class ReserveWatch:
 
     def _is_still_needed(self, now: float) -> bool:
         class_ids = list(islice(self._views.classes, CLASSES_MAX))
-        return self._use is not None and any(self._needs_reserve(class_id, now) for class_id in class_ids)
+        return self._use is not None and any(self._would_take_reserve(class_id, now) for class_id in class_ids)
 
 
 def _list_causes(regular: PeerNetwork) -> Iterator[str]:
@@ -71,12 +72,12 @@ def _has_link(regular: PeerNetwork, barrier: Barrier) -> bool:
 
 
 def _describe(network: PeerNetwork, barrier: Barrier) -> str:
-    link = f"the link from {_name(network, barrier.sender_id)} to {barrier.info.machine_name}"
+    link = f"the link from {_name(network, barrier.sender_id)} to {machine_name(barrier.info)}"
     if barrier.is_away:
         return f"{link} is down, and that node is unreachable"
-    return f"{barrier.info.machine_name} takes no mail" if barrier.is_out else f"{link} is down"
+    return f"{machine_name(barrier.info)} takes no mail" if barrier.is_out else f"{link} is down"
 
 
 def _name(network: PeerNetwork, node_id: str) -> str:
     info = network.topology.graph.nodes.get(node_id, {}).get("info")
-    return info.machine_name if info is not None else node_id
+    return machine_name(info) if info is not None else node_id

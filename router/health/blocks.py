@@ -45,7 +45,7 @@ class Blocks:
         self.by_domain: dict[str, dict[Hop, _TestSchedule]] = {}
         """The blocked exits of each domain, to be read only."""
 
-    def replace(self, blocks: Iterable[Block], now: float) -> None:
+    def set_all(self, blocks: Iterable[Block], now: float) -> None:
         """Set which exits are blocked by which recipient domains. Known blocks keep the schedule of their tests."""
         before = self.by_domain
         self.by_domain = {}

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from gossip.linkstate import NodeRecord, Snapshot
-from router.limits.presence import name_machine
+from router.limits.presence import identify_machine
 
 OWN_MACHINE = ""
 """The name of this node's machine. Its other workers share this node's links."""
@@ -26,6 +26,8 @@ def is_live_peer(node: NodeRecord, snapshot: Snapshot) -> bool:
 
 def list_live_peers(node_id: str, others: Iterable[NodeRecord], snapshot: Snapshot) -> list[LivePeer]:
     """Return those of the `others` whose reports count for the node `node_id`, each with its machine."""
-    own = next((name_machine(node) for node in snapshot.nodes if node.node_id == node_id), None)
+    own = next((identify_machine(node) for node in snapshot.nodes if node.node_id == node_id), None)
     present = (node for node in others if is_live_peer(node, snapshot))
-    return [LivePeer(node, OWN_MACHINE if name_machine(node) == own else name_machine(node)) for node in present]
+    return [
+        LivePeer(node, OWN_MACHINE if identify_machine(node) == own else identify_machine(node)) for node in present
+    ]

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from gossip.linkstate import LimitUse, NodeRecord, Snapshot
-from router.limits.presence import Presence
+from router.limits.presence import Presence, identify_machine
 
 SILENT_S = 8.0
 """A node counts as silent when its last report is `SILENT_S + SILENT_PER_MEMBER_S * members` old.
@@ -87,7 +87,7 @@ class LimitReports:
 
     def group_uses_by_machine(self, key: str, now: float) -> list[list[LimitUse]]:
         """Return the reports of `list_uses` for each machine. The first is this node's, whose list may be empty."""
-        machines: dict[str, str] = {node.node_id: node.info.machine or node.node_id for node in self.snapshot.nodes}
+        machines: dict[str, str] = {node.node_id: identify_machine(node) for node in self.snapshot.nodes}
         groups: dict[str | None, list[LimitUse]] = {machines.get(self.node_id): []}
         for node_id, use in self.map_uses(key, now).items():
             groups.setdefault(machines[node_id], []).append(use)

@@ -23,7 +23,7 @@ class Presence:
         self._members = tuple(members)
         self._machines = {node_id: node_id}
         """The machine of each member, by node id."""
-        self._machines |= {node.node_id: name_machine(node) for node in self._members}
+        self._machines |= {node.node_id: identify_machine(node) for node in self._members}
         self.away = frozenset(self._machines.keys() & away)
         self.present = frozenset(self._machines.keys() - self.away)
         self.has_majority = not self.away or self.compute_part(self._machines) > Fraction(1, 2)
@@ -45,6 +45,6 @@ class Presence:
         return Fraction(len(present_machines), len(all_machines))
 
 
-def name_machine(node: NodeRecord) -> str:
+def identify_machine(node: NodeRecord) -> str:
     """Return a name that a member has in common with the other workers of its machine, and with nobody else."""
     return node.info.machine or node.node_id

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from router.decay import decay
 from router.decision import Hop
-from router.uploads import SIZE_CLASS_COUNT, UPLOAD_BYTES_MIN, LineLoad, Progress, Upload, classify_size
+from router.uploads import SIZE_CLASS_COUNT, UPLOAD_BYTES_MIN, LineLoad, Progress, Upload, classify_size, fits
 
 TARGET_DELAY_S = 1.0
 """A line is full while its unsent bytes need longer than `TARGET_DELAY_S + TARGET_ROUND_TRIPS * round trip`.
@@ -174,9 +174,8 @@ class Line:
         """Return True if a message may begin. Without `may_try_more`, it gets no place as a further connection."""
         if not self._is_over_allowance:
             return True
-        ahead_bytes = sum(self._waiting_bytes[: classify_size(size_bytes) + 1])
         spare_count = self._count_spare(now) if may_try_more else 0
-        return ahead_bytes <= max(self.allowance_bytes, spare_count * size_bytes)
+        return fits(size_bytes, self._waiting_bytes, self.allowance_bytes, spare_count)
 
     def count_overtaken(self, size_bytes: float) -> int:
         """Return how many uploads of larger size classes are slow, and have unsent bytes."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from router.value import replace
+from smtp_edge.base.monitoring.amounts import join_some
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
@@ -30,7 +31,6 @@ from smtp_edge.core.queue.history_events import (
 from smtp_edge.core.queue.restriction import UNRESTRICTED, Restriction
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR, Hold, Holder, Wait
-from smtp_edge.envelope import Recipient
 
 RETURNED = "returned by the administrator of this relay"
 RETURNED_STATUS = "5.3.0"
@@ -155,7 +155,7 @@ def decide(
     if others:
         division = plan_split(claim, [selected, others])
         claim = claim.narrow(selected)
-        note = replace(note, detail=f"{note.detail} (only for {_name_some(selected)})")
+        note = replace(note, detail=f"{note.detail} (only for {join_some([item.address for item in selected])})")
     match order.action:
         case OrderAction.HOLD:
             settlement = plan_state(claim, DeliveryState.HELD, note, _add_hold(order, wait))
@@ -203,8 +203,3 @@ def _add_hold(order: QueueOrder, wait: Wait) -> Wait:
 def _is_meant(hold: Hold, named: Hold) -> bool:
     """Return True if a hold is one that a selection names (see `Selection.hold`)."""
     return hold.holder is named.holder and named.name in ("", hold.name)
-
-
-def _name_some(recipients: Sequence[Recipient]) -> str:
-    first = recipients[0].address
-    return f"{first} and {len(recipients) - 1} more" if len(recipients) > 1 else first

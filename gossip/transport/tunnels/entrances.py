@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from gossip.linkstate import NodeId
+from gossip.machines import machine_name
 from gossip.protocol.machine import Machine
 from gossip.settings import ABSTRACT_SCHEME
 from gossip.transport.client import EntranceAddress
@@ -75,7 +76,7 @@ class Entrances:
     async def list_authorities(self) -> dict[str, str]:
         """Return the entrance to the authority's port of each machine that a tunnel may reach, with a node's name."""
         infos = self._dialler.read_network().infos
-        machines = {info.machine or info.name: node for node, info in infos.items() if self._may_have_path(node)}
+        machines = {machine_name(info): node for node, info in infos.items() if self._may_have_path(node)}
         return {await self._listen(node, to_authority=True): name for name, node in machines.items()}
 
     def is_distant(self, node: NodeId) -> bool:
@@ -195,7 +196,9 @@ class Entrances:
             is_whole = partial(self._is_whole, path, had_sessions=network.follows_sessions(path))
             may_go_on: Callable[[], bool] = is_whole
             if network.has_reserve(path):
-                may_go_on = partial(self._needs_reserve, path, regular, time.monotonic() + RETRY_REGULAR_S, is_whole)
+                may_go_on = partial(
+                    self._keeps_reserve_path, path, regular, time.monotonic() + RETRY_REGULAR_S, is_whole
+                )
             try:
                 async with self._dialler.connect(path, to_authority=to_authority) as tunnel:
                     target.path = path
@@ -207,7 +210,7 @@ class Entrances:
         target.failure = next(iter(failures), "")
         target.closed_until = -math.inf  # the direct link may be back
 
-    def _needs_reserve(self, path: Path, tried: set[Path], retry_at: float, is_whole: Callable[[], bool]) -> bool:
+    def _keeps_reserve_path(self, path: Path, tried: set[Path], retry_at: float, is_whole: Callable[[], bool]) -> bool:
         """Return False if a path over a reserve has broken, or there is a way without one.
 
         The ways that were `tried` in vain count from `retry_at` on.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from gossip.linkstate import NodeId, NodeInfo
+from gossip.machines import machine_name
 from gossip.settings import DELAY_MAX_S
 
 FORWARDERS_MAX = 3
@@ -76,7 +77,7 @@ class Network:
         paths = (path for path in self._search(target, self.infos) if self.follows_sessions(path))
         lacking = ([node for node in path[:-1] if not self.infos[node].forwards_calls] for path in paths)
         infos = (self.infos[node] for node in min(lacking, key=len, default=[]))
-        return list(dict.fromkeys(info.machine or info.name for info in infos))
+        return list(dict.fromkeys(machine_name(info) for info in infos))
 
     def follows_sessions(self, path: Path) -> bool:
         """Return True if each link of a path has a gossip session."""

@@ -24,7 +24,15 @@ from router.choice.views.tier import Tier
 from router.decision import Credit, RouteQuery
 from router.links.bandwidth import JUST_MOVED_S
 from router.links.measured_link import MeasuredLink
-from router.uploads import SIZE_CLASS_COUNT, UPLOAD_BYTES_MIN, LineLoad, classify_size, join_loads, sum_by_class
+from router.uploads import (
+    SIZE_CLASS_COUNT,
+    LineLoad,
+    classify_size,
+    format_bit_rate,
+    is_upload,
+    join_loads,
+    sum_by_class,
+)
 from router.value import replace, value
 from router.waiting import NoHop, Obstacle
 
@@ -74,7 +82,7 @@ def add_onward_load(
 def has_room_behind(link: MeasuredLink, credit: PeerCredit, size_bytes: int, now: float) -> bool:
     """Return True if the lines behind a peer will have room for a message when it has crossed the link."""
     behind = _estimate_behind(link, credit, now)
-    if behind is None or size_bytes < UPLOAD_BYTES_MIN:
+    if behind is None or not is_upload(size_bytes):
         return True
     own = link.line.describe_load(now)
     crossing_s = own.estimate_finish_s(size_bytes) if own is not None else 0.0
@@ -113,7 +121,7 @@ def list_too_narrow(
 def list_on_same_uplink(context: RoutingContext, link: MeasuredLink) -> tuple[MeasuredLink, ...]:
     """Return the exits to which a large message need not overflow from an exit, since they share its full uplink."""
     line = link.line
-    if context.now >= line.shares_uplink_until or context.query.size_bytes < UPLOAD_BYTES_MIN:
+    if context.now >= line.shares_uplink_until or not is_upload(context.query.size_bytes):
         return ()
     if link.hop in context.exclusions or not line.is_moving(context.now, JUST_MOVED_S):
         return ()
@@ -132,7 +140,7 @@ def passes_soon(context: RoutingContext, exits: Sequence[MeasuredLink], backlogs
 
     Credit lets a peer's mail arrive in bunches. Passing these on would use up lines, and leave the exits idle later.
     """
-    if context.query.size_bytes < UPLOAD_BYTES_MIN:
+    if not is_upload(context.query.size_bytes):
         return False
     usable = [link for link in exits if link.hop not in context.exclusions and link not in context.too_narrow]
     lines = [link.line for link in usable if link.is_moving(context.now)]
@@ -172,7 +180,7 @@ def refine_wait(context: RoutingContext, answer: NoHop, traffic: Traffic) -> NoH
         return answer
     widest = max(loads, key=lambda link: loads[link].bytes_per_s)
     load = loads[widest]
-    detail = f"{load.count_ahead(query.size_bytes) / 1e6:.1f} MB ahead, {load.bytes_per_s * 8 / 1e6:.1f} Mbit/s"
+    detail = f"{load.count_ahead(query.size_bytes) / 1e6:.1f} MB ahead, {format_bit_rate(load.bytes_per_s)}"
     is_own_line = load.bytes_per_s == widest.line.bandwidth
     obstacle = Obstacle.LINE_FULL if is_own_line else Obstacle.ONWARD_LINE_FULL
     return replace(answer, obstacle=obstacle, hop=widest.hop.id, detail=detail)

@@ -4,6 +4,7 @@ from itertools import zip_longest
 
 import structlog
 
+from gossip.machines import machine_name
 from router.decision import Hop, HopKind
 from router.links.measured_link import MeasuredLink
 from smtp_edge.admin.calls.handler import FAILED_PRECONDITION, INVALID_ARGUMENT, NOT_FOUND, changes
@@ -55,7 +56,7 @@ def _find_own_host(node: Node, name: str) -> MeasuredLink:
     if link is None:
         text = f"this node has no smart host {name[:80]!r}; it has: {', '.join(names) or 'none'}"
         users = node.engine.causes.list_users(Hop(HopKind.SMART_HOST, name))
-        if machines := sorted({record.info.machine or record.info.name for record, _ in users}):
+        if machines := sorted({machine_name(record.info) for record, _ in users}):
             text += f"; run the command at {' or '.join(machines)}"
         raise CallError(text, NOT_FOUND)
     return link

@@ -7,6 +7,7 @@ import structlog
 from router.addresses import canonical_address, fold_text
 from smtp_edge.admin.calls.handler import FAILED_PRECONDITION, INVALID_ARGUMENT, changes, reads
 from smtp_edge.admin.client.answers import CallError
+from smtp_edge.base.monitoring.amounts import join_some
 from smtp_edge.base.replies.failures import WORDS_CHARACTERS_MAX
 from smtp_edge.base.smtp.address import SyntaxFault, parse_mailbox
 from smtp_edge.config.sections.feedback import SUPPRESS_MAX_S
@@ -67,7 +68,7 @@ async def suppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.Suppr
             changed = await stored.suppress(addresses, by, request.reason, request.for_s)
     except ListFull as error:
         raise CallError(str(error), FAILED_PRECONDITION) from None
-    log.warning("order", order="suppress", what=_describe(addresses), by=by)
+    log.warning("order", order="suppress", what=join_some(addresses), by=by)
     return pb.SuppressResponse(changed=changed)
 
 
@@ -76,7 +77,7 @@ async def unsuppress(node: Node, request: pb.SuppressRequest, by: str) -> pb.Sup
     """Let some addresses get mail again, at all nodes."""
     addresses = _read_addresses(request.addresses)
     changed = await _get_list(node).unsuppress(addresses)
-    log.warning("order", order="unsuppress", what=_describe(addresses), by=by)
+    log.warning("order", order="unsuppress", what=join_some(addresses), by=by)
     return pb.SuppressResponse(changed=changed)
 
 
@@ -108,7 +109,3 @@ def _read_address(text: str) -> str:
         return canonical_address(parse_mailbox(strip_brackets(text), lenient=True))
     except SyntaxFault as fault:
         raise CallError(f"{text[:100]!r} is not an address: {fault}", INVALID_ARGUMENT) from fault
-
-
-def _describe(addresses: Sequence[str]) -> str:
-    return addresses[0] if len(addresses) == 1 else f"{addresses[0]} and {len(addresses) - 1} more"

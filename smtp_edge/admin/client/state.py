@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from gossip.machines import machine_name
 from router.class_ids import ALL_DOMAINS, DIRECT_PREFIX
 from router.hop_ids import HOST_PREFIX, PEER_PREFIX, name_hop
 from router.hop_states import HopState
@@ -184,7 +185,7 @@ def _is_stopped(node: pb.Node, nodes: Sequence[pb.Node]) -> bool:
     if node.state != "left":
         return False
     successors = (other for other in nodes if other.state not in DEPARTED or has_retired(other))
-    return (node.machine or node.name) not in {other.machine or other.name for other in successors}
+    return machine_name(node) not in {machine_name(other) for other in successors}
 
 
 def _measure_clients(node: pb.Node, sample: Sample, rates: Mapping[Key, float]) -> float:

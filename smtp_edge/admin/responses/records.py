@@ -15,6 +15,7 @@ from router.hop_ids import name_hop
 from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure
 from smtp_edge.admin.responses.lateness import explain_lateness
+from smtp_edge.base.monitoring.amounts import join_some
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue import history_events
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
@@ -384,11 +385,6 @@ def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> l
     return events
 
 
-def _name_some(addresses: Sequence[str]) -> str:
-    more = len(addresses[NAMED_MAX:])
-    return ", ".join(addresses[:NAMED_MAX]) + (f" and {more} more" if more else "")
-
-
 def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]], taken: Sequence[str]) -> _Shown:
     """Replace the queue's own terms in a line of the history, whose stored form other code and releases read.
 
@@ -400,7 +396,7 @@ def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]], taken: 
         return shown._replace(reply="", detail=DIFFERENT_REPLIES)
     if note.event == HistoryEvent.RELAYED:
         shown = shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
-        return shown._replace(detail=f"for {_name_some(taken)}; {shown.detail}") if taken else shown
+        return shown._replace(detail=f"for {join_some(taken, NAMED_MAX)}; {shown.detail}") if taken else shown
     if line := RecipientsDetail.read(note.detail):
         return shown._replace(detail=f"for {line.describe()}")
     if note.event != HistoryEvent.BOUNCED or not (notice := NoticeDetail.read(note.detail)):

@@ -1,7 +1,7 @@
 """Formats durations, sizes, counts and lists for operators, and parses the durations that they write."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)?")
 _UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
@@ -46,14 +46,6 @@ def size(size_bytes: int) -> str:
     return f"{size_bytes / 1024:.0f} KiB" if size_bytes >= 1024 else count_of(size_bytes, "byte")
 
 
-def bit_rate(bytes_per_s: float) -> str:
-    """Format bytes a second as lines are sold: `640 kbit/s`, `2.0 Mbit/s`, `120 Mbit/s`."""
-    megabits = bytes_per_s * 8 / 1e6
-    if megabits < 1:
-        return f"{megabits * 1000:.0f} kbit/s"
-    return f"{megabits:.1f} Mbit/s" if megabits < 10 else f"{megabits:.0f} Mbit/s"
-
-
 def percent(share: float) -> str:
     """Format a part of 1 as a percentage."""
     return f"{share:.1%}" if share < 0.9995 else "100%"
@@ -67,6 +59,12 @@ def count_of(number: int, noun: str, plural: str = "") -> str:
 def count_deliveries(number: int) -> str:
     """Format a number of deliveries: `1 delivery`, `2 deliveries`."""
     return count_of(number, "delivery", "deliveries")
+
+
+def join_some(items: Sequence[str], shown_max: int = 1) -> str:
+    """Format the first items of a list, and count the others: `a, b and 3 more`."""
+    shown = ", ".join(items[:shown_max])
+    return f"{shown} and {len(items) - shown_max} more" if len(items) > shown_max else shown
 
 
 def join_with_and(items: Iterable[str]) -> str:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from gossip.machines import machine_name
 from gossip.pki.identity import Member
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.base.monitoring.amounts import count_deliveries
@@ -27,7 +28,7 @@ def replace_member(name: str, workers: Sequence[Member], names: NodeNames, confi
     """Deny new certificates to the old node `name` and its workers, and have the cluster forget them."""
     new = {worker.node_id for worker in workers}
     members = [member for member in list_members(config) if member.node_id not in new]
-    replaced = names.find_replaced(name, workers, {member.name: member.machine or member.name for member in members})
+    replaced = names.find_replaced(name, workers, {member.name: machine_name(member) for member in members})
     try:
         names.record_replacement(replaced, workers, datetime.now(UTC))
     except OSError as error:

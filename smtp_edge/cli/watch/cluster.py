@@ -12,6 +12,7 @@ import click
 
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.admin.wording import name_node, omit_events
+from smtp_edge.base.monitoring.amounts import join_some
 from smtp_edge.base.monitoring.copies_status import STATE_WORDS
 from smtp_edge.base.monitoring.error_text import escape_text
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
@@ -239,6 +240,4 @@ def _note(node: pb.Node) -> str:
 
 def _names(nodes: Sequence[pb.NodeName]) -> str:
     """Format the names of up to `NAMES_SHOWN` nodes, and the number of the remaining ones."""
-    shown = [name_node(node) for node in nodes[:NAMES_SHOWN]]
-    more = f" and {len(nodes) - NAMES_SHOWN} more" if len(nodes) > NAMES_SHOWN else ""
-    return f"{', '.join(shown)}{more}" if shown else "-"
+    return join_some([name_node(node) for node in nodes], NAMES_SHOWN) or "-"

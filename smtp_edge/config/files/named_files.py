@@ -125,11 +125,11 @@ def _visit_keys(kind: str, place: str, section: dict[str, Any], visit: _Visit) -
 def _visit_tables(key: str, value: Any, visit: _Visit) -> Any:
     """Return `value` with the path in each name of a table replaced by what `visit` returns for it."""
 
-    def replace(table: re.Match[str]) -> str:
+    def visit_table(table: re.Match[str]) -> str:
         return table[0].removesuffix(table["path"]) + visit(key, table["path"], table["type"] in DATABASE_TYPES)
 
     if isinstance(value, dict):
         return {name: _visit_tables(key, item, visit) for name, item in value.items()}
     if isinstance(value, list):
         return [_visit_tables(key, item, visit) for item in value]
-    return _TABLE.sub(replace, value) if isinstance(value, str) else value
+    return _TABLE.sub(visit_table, value) if isinstance(value, str) else value

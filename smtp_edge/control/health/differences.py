@@ -7,6 +7,7 @@ no difference. A node with a single file is compared by the settings in effect. 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
+from gossip.machines import machine_name
 from smtp_edge.base.monitoring.amounts import join_with_and
 from smtp_edge.base.monitoring.causes import NOTE, WARNING, Level
 from smtp_edge.config.files.shared_file import ALONE, FILE, KEY_FILE, SECTION, SHARED_FILE, VERSION_FILE
@@ -42,7 +43,7 @@ def find_split_sinks(members: Sequence[Member]) -> Iterator[tuple[str, str]]:
         running = [member for member in members if name in member.sections]
         if name.startswith(ALONE) and len(running) > 1:
             sink = min(member.sections[name] for member in running)
-            nodes_by_sink.setdefault(sink, set()).update(map(_name, running))
+            nodes_by_sink.setdefault(sink, set()).update(map(machine_name, running))
     for sink, nodes in nodes_by_sink.items():
         fault = f"sink {sink} runs on {join_with_and(sorted(nodes))}, and each keeps a state of its own"
         yield sink, f"{fault}; keep it in the node.toml of one node, and route its mail there"
@@ -60,12 +61,13 @@ def _compare_shared(members: Sequence[Member]) -> Iterator[Difference]:
     """Yield the differences between nodes with a shared file. Only those with its latest version are compared."""
     latest = max(map(_read_version, members))
     current = [member for member in members if _read_version(member) == latest]
-    outdated = {(_name(member), _read_version(member)) for member in members if _read_version(member) < latest}
+    outdated = {(machine_name(member), _read_version(member)) for member in members if _read_version(member) < latest}
     for name, version in sorted(outdated):
-        text = f"{name} is out of date: it has version {version} of {SHARED_FILE}, and {_name(current[0])} has {latest}"
+        newer = machine_name(current[0])
+        text = f"{name} is out of date: it has version {version} of {SHARED_FILE}, and {newer} has {latest}"
         yield name, f"{text}; run `smtpmesh apply` again", WARNING
     keyed = _list_with_usual_key(current)
-    others = sorted({*map(_name, current)} - keyed)
+    others = sorted({*map(machine_name, current)} - keyed)
     if keyed and others:
         text = (
             f"passwords on {join_with_and(others)} are not compared, because {KEY_FILE} is missing or different there"
@@ -78,7 +80,7 @@ def _compare_shared(members: Sequence[Member]) -> Iterator[Difference]:
 
 def _list_with_usual_key(members: Sequence[Member]) -> set[str]:
     """Return the nodes that have the most common `KEY_FILE`, so that the digests of their passwords are comparable."""
-    keys = [(_name(member), member.sections[KEY_FILE]) for member in members if member.sections.get(KEY_FILE)]
+    keys = [(machine_name(member), member.sections[KEY_FILE]) for member in members if member.sections.get(KEY_FILE)]
     return {name for name, _ in keys} - set(find_odd(keys))
 
 
@@ -89,7 +91,7 @@ def _find_odd_digests(name: str, members: Sequence[Member], keyed: set[str]) -> 
     """
     # A node lacks the digest of a file if its node.toml names another one.
     compared = [member for member in members if name in member.sections or name.startswith(SECTION)]
-    digests = [(_name(member), member.sections.get(name, "")) for member in compared]
+    digests = [(machine_name(member), member.sections.get(name, "")) for member in compared]
     odd = set(find_odd((node, digest.partition(".")[0]) for node, digest in digests))
     odd_passwords = find_odd((node, digest) for node, digest in digests if node in keyed - odd)
     return sorted(odd.union(odd_passwords))
@@ -109,11 +111,6 @@ def _describe(name: str, odd: Sequence[str]) -> str:
 
 def _list_names(members: Sequence[Member]) -> list[str]:
     return sorted({name for member in members for name in member.sections})
-
-
-def _name(member: Member) -> str:
-    """Return the name of a member's node, so that a node has one vote however many workers it has."""
-    return member.machine or member.name
 
 
 def _read_version(member: Member) -> int:

@@ -7,6 +7,7 @@ themselves unready for a fault that they share, the balancer would turn every cl
 from collections.abc import Sequence
 
 from gossip.linkstate import NodeInfo, Snapshot
+from gossip.machines import machine_name
 from gossip.status import MemberState, MemberStatus
 
 GONE = (MemberState.LEFT, MemberState.REVOKED)
@@ -18,19 +19,15 @@ def expects_better_machine(members: Sequence[MemberStatus], snapshot: Snapshot) 
 
     One worker that stores none makes its whole machine no better, because one probe answers for all workers.
     """
-    own = {_name_machine(member) for member in members if member.state is MemberState.SELF}
-    others = [member for member in members if member.state not in GONE and _name_machine(member) not in own]
+    own = {machine_name(member) for member in members if member.state is MemberState.SELF}
+    others = [member for member in members if member.state not in GONE and machine_name(member) not in own]
     reached = [member for member in others if member.state is not MemberState.UNREACHABLE]
     if not reached:
         return bool(others)
     hindered = {node.node_id for node in snapshot.nodes if _is_hindered(node.info)}
-    no_better = {_name_machine(member) for member in reached if member.node_id in hindered}
-    return any(_name_machine(member) not in no_better for member in reached)
+    no_better = {machine_name(member) for member in reached if member.node_id in hindered}
+    return any(machine_name(member) not in no_better for member in reached)
 
 
 def _is_hindered(node: NodeInfo) -> bool:
     return node.cannot_store or node.draining or node.overloaded
-
-
-def _name_machine(member: MemberStatus) -> str:
-    return member.machine or member.name

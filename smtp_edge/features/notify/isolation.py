@@ -13,6 +13,7 @@ import enum
 import math
 from collections.abc import Iterable, Sequence
 
+from gossip.machines import machine_name
 from gossip.status import MemberState, MemberStatus
 from smtp_edge.base.monitoring.causes import Cause, Variant
 from smtp_edge.control.health.judge import AWAY
@@ -59,9 +60,9 @@ class Isolation:
 
     def observe(self, members: Sequence[MemberStatus], now_s: float) -> None:
         """Set the state by the members of the cluster. The node's own workers share its network, and do not count."""
-        own = next((_name_machine(member) for member in members if member.state is MemberState.SELF), "")
+        own = next((machine_name(member) for member in members if member.state is MemberState.SELF), "")
         self._own_key = f"node:{own}"
-        states = {member.state for member in members if _name_machine(member) != own}
+        states = {member.state for member in members if machine_name(member) != own}
         if MemberState.UNREACHABLE in states and states.issubset(AWAY):
             if self.contact is not Contact.ALONE:
                 self._lost_at_s = now_s
@@ -113,7 +114,3 @@ def is_of_network(alert: Alert) -> bool:
 def _is_told(incident: Incident) -> bool:
     """Return True if a target has been told of an incident, and not of its end."""
     return any(sent.severity for sent in incident.told.values())
-
-
-def _name_machine(member: MemberStatus) -> str:
-    return member.machine or member.name

@@ -133,7 +133,7 @@ async def test_calls_take_a_reserve_only_until_another_way_appears(tmp_path, aut
         publish(last, no_direct_link=(), reserves=("n0",))
         node_id = last.identity.node_id
         await await_infos([first, middle, last])
-        await until(lambda: first.service.needs_reserve(node_id))
+        await until(lambda: first.service.calls_pass_reserve(node_id))
         address = await first.service.find_address(node_id, last.address)
         async with first.service.open_channel(node_id, address) as channel:
             assert await channel.unary_unary("/Test/Who")(b"", timeout=LIMIT_S) == b"n0"
@@ -142,7 +142,7 @@ async def test_calls_take_a_reserve_only_until_another_way_appears(tmp_path, aut
             await until(lambda: channel.get_state() is not grpc.ChannelConnectivity.READY)
         assert await ask_who(first, last) == b"n0"
         assert first.service._entrances._targets[node_id].path == (middle.identity.node_id, node_id)
-        assert not first.service.needs_reserve(node_id)
+        assert not first.service.calls_pass_reserve(node_id)
 
 
 @pytest.mark.slow

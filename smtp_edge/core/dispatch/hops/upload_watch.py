@@ -30,7 +30,7 @@ class UploadWatch:
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self, attempt: Attempt, target: DeliveryTarget) -> None:
-        """Give an attempt with at least `UPLOAD_BYTES_MIN` its upload, unless the client cannot measure it."""
+        """Give the attempt of a large message its upload, unless the client cannot measure it."""
         link = self._engine.link(attempt.hop)
         if link is None or target.sink or not self._client.measures_uploads(target):
             return
