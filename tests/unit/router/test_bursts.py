@@ -60,7 +60,11 @@ def test_equal_exits_get_equal_shares_of_bursts(size: int) -> None:
 
 def test_a_slow_exit_and_a_refused_message_get_single_messages() -> None:
     slow = build_warm(latency_s=2.0)
-    assert slow.count_batch(Pick(A, Rule.NEXT_IN_TURN), RouteQuery(CLASS), now=10) == 1 < slow.free_slots(A, now=10)
+    assert (
+        slow.count_batch(Pick(A, Rule.NEXT_IN_TURN), RouteQuery(CLASS), now=10)
+        == 1
+        < slow.adjacency.free_slots(A, now=10)
+    )
     assert build_warm().count_batch(Pick(A, Rule.STAYS), RouteQuery(CLASS), now=10) == 1
 
 

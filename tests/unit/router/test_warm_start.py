@@ -150,7 +150,7 @@ def test_a_relay_recalls_its_part_of_the_last_backlog(
     ],
 )
 def test_the_first_window_after_a_restart(report: TakenConnections | None, exit_hop: ExitHop, slots: int) -> None:
-    assert restart(report, exit_hop).free_slots(A, now=0.0) == slots
+    assert restart(report, exit_hop).adjacency.free_slots(A, now=0.0) == slots
 
 
 def test_a_backlog_is_reported_and_light_mail_is_not() -> None:
@@ -185,7 +185,7 @@ def test_a_relay_learns_from_peers_with_the_same_account() -> None:
 
 def test_a_relay_that_looks_for_its_cluster_does_not_take_all_connections() -> None:
     joined, alone = restart(taken(count=50), listens_s=5), restart(taken(count=50), listens_s=5)
-    assert joined.free_slots(A, now=0.0) == 5
+    assert joined.adjacency.free_slots(A, now=0.0) == 5
     receive_reports(joined, [None], now=1.0)
     alone.on_timer(now=5.0)
     assert (joined.free_slots(A, now=1.0), alone.free_slots(A, now=5.0)) == (25, 50)
