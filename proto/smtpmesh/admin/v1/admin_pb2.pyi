@@ -2361,7 +2361,6 @@ class GetQueueResponse(_message.Message):
     TAKEN_OVER_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
     MOVED_FIELD_NUMBER: _builtins.int
-    IS_EXACT_FIELD_NUMBER: _builtins.int
     held: _builtins.int
     relayed: _builtins.int
     failed: _builtins.int
@@ -2373,8 +2372,6 @@ class GetQueueResponse(_message.Message):
     after_copy: _builtins.int
     moved: _builtins.int
     """of messages that another node took over, or that were exported; not in relayed, failed, expired"""
-    is_exact: _builtins.bool
-    """always true; the commands of 0.13.0 need it"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -2408,11 +2405,10 @@ class GetQueueResponse(_message.Message):
         taken_over: _abc.Iterable[Global___Takeover] | None = ...,
         restored: Global___RestoredMail | None = ...,
         moved: _builtins.int = ...,
-        is_exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restored", b"restored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "bytes_stored", b"bytes_stored", "classes", b"classes", "corrupt", b"corrupt", "damaged", b"damaged", "deliveries", b"deliveries", "expired", b"expired", "failed", b"failed", "held", b"held", "is_exact", b"is_exact", "moved", b"moved", "relayed", b"relayed", "restored", b"restored", "taken_over", b"taken_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "bytes_stored", b"bytes_stored", "classes", b"classes", "corrupt", b"corrupt", "damaged", b"damaged", "deliveries", b"deliveries", "expired", b"expired", "failed", b"failed", "held", b"held", "moved", b"moved", "relayed", b"relayed", "restored", b"restored", "taken_over", b"taken_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2845,7 +2841,6 @@ class ChangeQueueResponse(_message.Message):
     OTHER_ROUTE_FIELD_NUMBER: _builtins.int
     OTHER_RECIPIENTS_FIELD_NUMBER: _builtins.int
     STILL_HELD_FIELD_NUMBER: _builtins.int
-    IS_EXACT_FIELD_NUMBER: _builtins.int
     PLANNED_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
@@ -2865,8 +2860,6 @@ class ChangeQueueResponse(_message.Message):
     """not selected, so they are split off from the changed deliveries and stay as they were"""
     still_held: _builtins.int
     """changed: one hold was released, but they have another"""
-    is_exact: _builtins.bool
-    """always true; the commands of 0.13.0 need it"""
     @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of what was changed"""
@@ -2893,13 +2886,12 @@ class ChangeQueueResponse(_message.Message):
         other_route: _builtins.int = ...,
         other_recipients: _builtins.int = ...,
         still_held: _builtins.int = ...,
-        is_exact: _builtins.bool = ...,
         planned: _abc.Iterable[Global___PlannedDelivery] | None = ...,
         examples: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "examples", b"examples", "is_exact", b"is_exact", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "planned", b"planned", "queue_ids", b"queue_ids", "still_held", b"still_held", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "examples", b"examples", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "planned", b"planned", "queue_ids", b"queue_ids", "still_held", b"still_held", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

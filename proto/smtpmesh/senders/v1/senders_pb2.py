@@ -22,10 +22,9 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
-from smtpmesh.feedback.v1 import feedback_pb2 as smtpmesh_dot_feedback_dot_v1_dot_feedback__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!smtpmesh/senders/v1/senders.proto\x12\x13smtpmesh.senders.v1\x1a#smtpmesh/feedback/v1/feedback.proto\"\x87\x02\n\x04News\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12*\n\x06\x63ounts\x18\x03 \x03(\x0b\x32\x1a.smtpmesh.senders.v1.Count\x12)\n\x06wishes\x18\x04 \x03(\x0b\x32\x19.smtpmesh.senders.v1.Wish\x12(\n\x05stops\x18\x05 \x03(\x0b\x32\x19.smtpmesh.senders.v1.Stop\x12\x13\n\x0bwants_stops\x18\x06 \x01(\x08\x12\x15\n\rrefuses_stops\x18\x07 \x01(\x08\x12\x37\n\x06orders\x18\x08 \x01(\x0b\x32\'.smtpmesh.feedback.v1.ListFactsResponse\"S\n\x05\x43ount\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\t\x12\x0c\n\x04runs\x18\x03 \x03(\t\x12\r\n\x05slots\x18\x04 \x03(\x03\x12\x0e\n\x06\x63ounts\x18\x05 \x03(\r\"4\n\x04Wish\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"T\n\x04Stop\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tat_unix_s\x18\x02 \x01(\x01\x12\x0f\n\x07stopped\x18\x03 \x01(\x08\x12\n\n\x02\x62y\x18\x04 \x01(\t\x12\x0e\n\x06reason\x18\x05 \x01(\t\"4\n\x0cMailQuestion\x12\x12\n\nwaiting_of\x18\x01 \x01(\t\x12\x10\n\x08resuming\x18\x02 \x03(\t\"\x94\x02\n\nMailCounts\x12=\n\x07stopped\x18\x01 \x03(\x0b\x32,.smtpmesh.senders.v1.MailCounts.StoppedEntry\x12\x44\n\x0b\x61\x62ove_limit\x18\x02 \x03(\x0b\x32/.smtpmesh.senders.v1.MailCounts.AboveLimitEntry\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\r\n\x05\x66reed\x18\x04 \x01(\x04\x1a.\n\x0cStoppedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x31\n\x0f\x41\x62oveLimitEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\x9c\x01\n\x07Senders\x12@\n\x08\x45xchange\x12\x19.smtpmesh.senders.v1.News\x1a\x19.smtpmesh.senders.v1.News\x12O\n\tCountMail\x12!.smtpmesh.senders.v1.MailQuestion\x1a\x1f.smtpmesh.senders.v1.MailCountsb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!smtpmesh/senders/v1/senders.proto\x12\x13smtpmesh.senders.v1\"~\n\x04News\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12*\n\x06\x63ounts\x18\x03 \x03(\x0b\x32\x1a.smtpmesh.senders.v1.Count\x12)\n\x06wishes\x18\x04 \x03(\x0b\x32\x19.smtpmesh.senders.v1.WishJ\x04\x08\x05\x10\t\"S\n\x05\x43ount\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\t\x12\x0c\n\x04runs\x18\x03 \x03(\t\x12\r\n\x05slots\x18\x04 \x03(\x03\x12\x0e\n\x06\x63ounts\x18\x05 \x03(\r\"4\n\x04Wish\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"4\n\x0cMailQuestion\x12\x12\n\nwaiting_of\x18\x01 \x01(\t\x12\x10\n\x08resuming\x18\x02 \x03(\t\"\x94\x02\n\nMailCounts\x12=\n\x07stopped\x18\x01 \x03(\x0b\x32,.smtpmesh.senders.v1.MailCounts.StoppedEntry\x12\x44\n\x0b\x61\x62ove_limit\x18\x02 \x03(\x0b\x32/.smtpmesh.senders.v1.MailCounts.AboveLimitEntry\x12\x0f\n\x07waiting\x18\x03 \x01(\x04\x12\r\n\x05\x66reed\x18\x04 \x01(\x04\x1a.\n\x0cStoppedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x31\n\x0f\x41\x62oveLimitEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\x9c\x01\n\x07Senders\x12@\n\x08\x45xchange\x12\x19.smtpmesh.senders.v1.News\x1a\x19.smtpmesh.senders.v1.News\x12O\n\tCountMail\x12!.smtpmesh.senders.v1.MailQuestion\x1a\x1f.smtpmesh.senders.v1.MailCountsb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,22 +35,20 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MAILCOUNTS_STOPPEDENTRY']._serialized_options = b'8\001'
   _globals['_MAILCOUNTS_ABOVELIMITENTRY']._loaded_options = None
   _globals['_MAILCOUNTS_ABOVELIMITENTRY']._serialized_options = b'8\001'
-  _globals['_NEWS']._serialized_start=96
-  _globals['_NEWS']._serialized_end=359
-  _globals['_COUNT']._serialized_start=361
-  _globals['_COUNT']._serialized_end=444
-  _globals['_WISH']._serialized_start=446
-  _globals['_WISH']._serialized_end=498
-  _globals['_STOP']._serialized_start=500
-  _globals['_STOP']._serialized_end=584
-  _globals['_MAILQUESTION']._serialized_start=586
-  _globals['_MAILQUESTION']._serialized_end=638
-  _globals['_MAILCOUNTS']._serialized_start=641
-  _globals['_MAILCOUNTS']._serialized_end=917
-  _globals['_MAILCOUNTS_STOPPEDENTRY']._serialized_start=820
-  _globals['_MAILCOUNTS_STOPPEDENTRY']._serialized_end=866
-  _globals['_MAILCOUNTS_ABOVELIMITENTRY']._serialized_start=868
-  _globals['_MAILCOUNTS_ABOVELIMITENTRY']._serialized_end=917
-  _globals['_SENDERS']._serialized_start=920
-  _globals['_SENDERS']._serialized_end=1076
+  _globals['_NEWS']._serialized_start=58
+  _globals['_NEWS']._serialized_end=184
+  _globals['_COUNT']._serialized_start=186
+  _globals['_COUNT']._serialized_end=269
+  _globals['_WISH']._serialized_start=271
+  _globals['_WISH']._serialized_end=323
+  _globals['_MAILQUESTION']._serialized_start=325
+  _globals['_MAILQUESTION']._serialized_end=377
+  _globals['_MAILCOUNTS']._serialized_start=380
+  _globals['_MAILCOUNTS']._serialized_end=656
+  _globals['_MAILCOUNTS_STOPPEDENTRY']._serialized_start=559
+  _globals['_MAILCOUNTS_STOPPEDENTRY']._serialized_end=605
+  _globals['_MAILCOUNTS_ABOVELIMITENTRY']._serialized_start=607
+  _globals['_MAILCOUNTS_ABOVELIMITENTRY']._serialized_end=656
+  _globals['_SENDERS']._serialized_start=659
+  _globals['_SENDERS']._serialized_end=815
 # @@protoc_insertion_point(module_scope)

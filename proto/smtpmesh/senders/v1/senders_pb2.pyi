@@ -9,7 +9,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from smtpmesh.feedback.v1 import feedback_pb2 as _feedback_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -29,35 +28,15 @@ class News(_message.Message):
     MORE_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
     WISHES_FIELD_NUMBER: _builtins.int
-    STOPS_FIELD_NUMBER: _builtins.int
-    WANTS_STOPS_FIELD_NUMBER: _builtins.int
-    REFUSES_STOPS_FIELD_NUMBER: _builtins.int
-    ORDERS_FIELD_NUMBER: _builtins.int
     run: _builtins.str
     """changes with each start of the node, which must then be told everything again"""
     more: _builtins.bool
     """the node has not told the receiver all its counts yet"""
-    wants_stops: _builtins.bool
-    """in a request: the answer is to list the stops"""
-    refuses_stops: _builtins.bool
-    """in an answer: admin.peers does not let the caller change this node"""
     @_builtins.property
     def counts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Count]: ...
     @_builtins.property
     def wishes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Wish]:
         """in a request: replaces the wishes that the node sent before"""
-
-    @_builtins.property
-    def stops(self) -> _containers.RepeatedCompositeFieldContainer[Global___Stop]:
-        """The remaining fields serve only 0.13.0, which lacks `Orders.Push` and `Orders.GetBook`.
-        all that the node knows; empty if the receiver is known to have them
-        """
-
-    @_builtins.property
-    def orders(self) -> _feedback_pb2.ListFactsResponse:
-        """With `stops`: the removals of mail, which must not arrive after a resume. In the answer to `wants_stops`: all orders
-        but the stops, so that a starting node has them before it sends.
-        """
 
     def __init__(
         self,
@@ -66,14 +45,10 @@ class News(_message.Message):
         more: _builtins.bool = ...,
         counts: _abc.Iterable[Global___Count] | None = ...,
         wishes: _abc.Iterable[Global___Wish] | None = ...,
-        stops: _abc.Iterable[Global___Stop] | None = ...,
-        wants_stops: _builtins.bool = ...,
-        refuses_stops: _builtins.bool = ...,
-        orders: _feedback_pb2.ListFactsResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["orders", b"orders"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "more", b"more", "orders", b"orders", "refuses_stops", b"refuses_stops", "run", b"run", "stops", b"stops", "wants_stops", b"wants_stops", "wishes", b"wishes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "more", b"more", "run", b"run", "wishes", b"wishes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -144,40 +119,6 @@ class Wish(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Wish: _TypeAlias = Wish  # noqa: Y015
-
-@_typing.final
-class Stop(_message.Message):
-    """An operator's last order about a sender. Of two orders with the same name, the later one is valid."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    AT_UNIX_S_FIELD_NUMBER: _builtins.int
-    STOPPED_FIELD_NUMBER: _builtins.int
-    BY_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    at_unix_s: _builtins.float
-    stopped: _builtins.bool
-    """false after `sender resume`"""
-    by: _builtins.str
-    reason: _builtins.str
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        at_unix_s: _builtins.float = ...,
-        stopped: _builtins.bool = ...,
-        by: _builtins.str = ...,
-        reason: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_s", b"at_unix_s", "by", b"by", "name", b"name", "reason", b"reason", "stopped", b"stopped"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Stop: _TypeAlias = Stop  # noqa: Y015
 
 @_typing.final
 class MailQuestion(_message.Message):
