@@ -14,7 +14,6 @@ from smtp_edge.core.queue.sql.export import export_mail, import_mail
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.writing.adoption import count_adoptions
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.store import CopiedStore
 from tests.support.servers.postgresql import PostgreSQL
@@ -96,8 +95,8 @@ class WithCopies(InSQLite):
         messages = [
             (it.message, MailData(len(it.content), it.content, header=it.content[: it.header_bytes])) for it in copies
         ]
-        assert await self.store.adopt(messages, build_note("adopted"), way=Way.TAKEOVER) == len(copies)
-        assert await self.store.adopt(messages, build_note("adopted"), way=Way.TAKEOVER) == 0
+        assert await self.store.adopt(messages, build_note("adopted")) == len(copies)
+        assert await self.store.adopt(messages, build_note("adopted")) == 0
         assert not await self.store.give_up(given_up, build_note("moved"))
 
 

@@ -1,6 +1,6 @@
 """`derive`, the constructor of all mail that is made from other mail. It does no I/O.
 
-    way                    the new message inherits
+    derivation             the new message inherits
     an alias or a list     the origin, the age, the Received field and the client
     a sink's answer        the origin, but its addresses are the node's own
     a kept message         the origin that the sink has kept with it
@@ -10,12 +10,12 @@ No restriction is copied. The new recipients get the one that the origin's submi
 (`find_author`), so that rules by sender follow the text, and rules by recipient do not.
 """
 
+import enum
 from datetime import datetime, timedelta
 
 from router.policy import Submission
 from router.value import replace, value
 from smtp_edge.core.queue.entry import QueueEntry
-from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import Envelope, MailData, Origin
 
 REPORT = "report on"
@@ -29,6 +29,19 @@ HOLD_NOTICE = "notice of held mail"
 """The `QueueEntry.client` of a notice to `queue.hold_notices_to`, which is handled like a report."""
 _FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
 """What marks a report in a queue of release 0.1.0, which does not name the submitter."""
+
+
+class Derivation(enum.Enum):
+    """How a message is made from another. A test crosses each member with the fields of `Restriction` and `Origin`."""
+
+    ALIAS = enum.auto()
+    LIST = enum.auto()
+    """A copy under another sender."""
+    ANSWER = enum.auto()
+    """Mail that a sink writes because of a message."""
+    PASSED_ON = enum.auto()
+    """A message that a sink has kept and now sends, such as an approved post."""
+    REPORT = enum.auto()
 
 
 @value
@@ -45,7 +58,7 @@ class Draft:
     """Who has made the message, for operators."""
 
 
-def derive(parent: QueueEntry | None, way: Way, draft: Draft, origin: Origin | None = None) -> QueueEntry:
+def derive(parent: QueueEntry | None, derivation: Derivation, draft: Draft, origin: Origin | None = None) -> QueueEntry:
     """Build the entry of a message that is made from `parent`, which is None if a sink writes outside `expand`.
 
     `origin` replaces that of the parent, as when a list has put its own address into From.
@@ -62,8 +75,8 @@ def derive(parent: QueueEntry | None, way: Way, draft: Draft, origin: Origin | N
         written_by=written_by,
         generation=parent.generation if parent is not None else 0,
     )
-    match way:
-        case Way.ALIAS | Way.LIST if parent is not None:
+    match derivation:
+        case Derivation.ALIAS | Derivation.LIST if parent is not None:
             return replace(
                 entry,
                 received_at=parent.received_at,
@@ -71,17 +84,17 @@ def derive(parent: QueueEntry | None, way: Way, draft: Draft, origin: Origin | N
                 received_field=parent.received_field,
                 first_client=parent.submitter,
             )
-        case Way.ANSWER:
+        case Derivation.ANSWER:
             return replace(entry, written_by=written_by.for_answer())
-        case Way.PASSED_ON:
+        case Derivation.PASSED_ON:
             is_same_sender = draft.envelope.sender == written_by.sender
             return (
                 entry if is_same_sender else replace(entry, written_by=replace(written_by, stranger_chose_sender=False))
             )
-        case Way.REPORT:
+        case Derivation.REPORT:
             return replace(entry, written_by=written_by.for_report())
         case _:
-            raise ValueError(f"no mail is made by the way {way}")
+            raise ValueError(f"{derivation} needs a parent")
 
 
 def find_author(entry: QueueEntry) -> Submission | None:

@@ -43,8 +43,6 @@ class ETRN(Sink):
         pause_s: Shortest time between two requests for a domain.
     """
 
-    strangers = "ignored"
-
     def __init__(self, allow: Mapping[str, Sequence[str]], pause_s: float = 60.0) -> None:
         if not allow:
             raise ValueError('allow is empty: write allow = { "192.0.2.0/24" = ["example.org"] }')

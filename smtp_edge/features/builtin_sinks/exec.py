@@ -82,8 +82,6 @@ class Exec(Sink):
         mode: `filter` asks the program before a message is accepted. `deliver` gives it the mail of a route.
     """
 
-    strangers = "ignored"
-
     def __init__(
         self, command: Sequence[str], processes_max: int = 10, mode: Literal["filter", "deliver"] = "filter"
     ) -> None:

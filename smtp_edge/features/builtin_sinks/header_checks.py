@@ -63,8 +63,6 @@ class HeaderChecks(Sink):
         strangers: Let an action change the From address of a [stranger's](glossary.md#other-words) mail too.
     """
 
-    strangers = "handled"
-
     def __init__(
         self,
         tables: str | Sequence[str] = (),

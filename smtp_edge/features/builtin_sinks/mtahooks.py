@@ -72,8 +72,6 @@ class MTAHooks(Sink):
         signed: If the hook replaces the body of a signed message: as for [milter](#milter).
     """
 
-    strangers = "ignored"
-
     def __init__(
         self,
         url: str,

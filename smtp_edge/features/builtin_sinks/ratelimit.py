@@ -28,7 +28,6 @@ class RateLimit(Sink):
         per_s: Period in seconds.
     """
 
-    strangers = "ignored"
     checks_existence = False
 
     def __init__(

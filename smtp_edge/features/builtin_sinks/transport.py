@@ -72,7 +72,6 @@ class Transport(Sink):
         domains: The domains in which a name alone is a key of `sender_tables` and `aliases`.
     """
 
-    strangers = "handled"
     checks_existence = True
     routes_each_recipient = True
 

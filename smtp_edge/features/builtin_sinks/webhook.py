@@ -114,8 +114,6 @@ class Webhook(Sink):
         proxy: Send through the [proxy](install.md#outgoing-proxies) in `https_proxy`.
     """
 
-    strangers = "ignored"
-
     def __init__(
         self,
         url: str,

@@ -70,8 +70,6 @@ class XClient(Sink):
             rules and AUTH.
     """
 
-    strangers = "ignored"
-
     def __init__(self, networks: Sequence[str]) -> None:
         if not networks:
             raise ValueError('networks must be a list of the filters\' networks, such as ["192.0.2.10/32"]')

@@ -159,7 +159,6 @@ class Aliases(Sink):
         plus: The character between a name and its detail (`ann+news`); empty: details are not recognised.
     """
 
-    strangers = "ignored"
     takes_own_mail = True
 
     def __init__(

@@ -38,8 +38,6 @@ class ClamAV(Sink):
         stream_bytes_max: `StreamMaxLength` of clamd; larger messages are not sent to it.
     """
 
-    strangers = "ignored"
-
     def __init__(
         self,
         address: str,

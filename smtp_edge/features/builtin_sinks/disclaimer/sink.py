@@ -54,8 +54,6 @@ class Disclaimer(Sink):
         key: PEM file of that certificate's key.
     """
 
-    strangers = "handled"
-
     def __init__(
         self,
         text: str,

@@ -69,8 +69,6 @@ class Milter(Sink):
             otherwise `refuse`.
     """
 
-    strangers = "ignored"
-
     def __init__(
         self,
         address: str,

@@ -92,8 +92,6 @@ class Recipients(Sink):
             recognised.
     """
 
-    strangers = "handled"
-
     def __init__(
         self,
         path: str = "",

@@ -65,8 +65,6 @@ class Applier(Sink):
         remember_days: How long message keys are kept; must exceed the time that mail can wait in a queue.
     """
 
-    strangers = "ignored"
-
     def __init__(
         self,
         database: str,

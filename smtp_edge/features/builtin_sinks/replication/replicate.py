@@ -54,7 +54,6 @@ class Replicate(Sink):
         keep_days: How long sent changes are kept in `smtpmesh_outbox`.
     """
 
-    strangers = "ignored"
     alone = True
 
     def __init__(

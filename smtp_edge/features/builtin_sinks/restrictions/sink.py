@@ -58,7 +58,6 @@ class Restrictions(Sink):
         policy_timeout_s: Time limit of a request to a policy service, at most 28.
     """
 
-    strangers = "ignored"
     checks_existence = False
     per_transaction = True
 

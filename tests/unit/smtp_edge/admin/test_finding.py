@@ -29,7 +29,6 @@ from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sql.writing.adoption import decode_data
 from smtp_edge.core.queue.wait import Hold, Holder, Wait
-from smtp_edge.core.queue.ways import Way
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import Reply
@@ -189,9 +188,7 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
     later = now + timedelta(seconds=1)
     two.b.run(
         two.b.view.store.adopt(
-            [(copy, decode_data(copy))],
-            HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a"))),
-            way=Way.TAKEOVER,
+            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a")))
         )
     )
     given_up = HistoryNote(later + timedelta(seconds=1), "moved", detail="taken over by relay-b")
@@ -224,9 +221,7 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
     later = now + timedelta(seconds=1)
     two.b.run(
         two.b.view.store.adopt(
-            [(copy, decode_data(copy))],
-            HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a"))),
-            way=Way.TAKEOVER,
+            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a")))
         )
     )
     two.a.run(two.a.view.store.give_up({new.entry.queue_id: 1}, HistoryNote(later, "moved", detail="taken over by b")))

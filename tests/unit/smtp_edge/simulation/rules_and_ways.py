@@ -1,6 +1,7 @@
 """Plays one message for each rule and each origin through a way, for `test_rules_and_ways.py`."""
 
 import asyncio
+import enum
 import functools
 from dataclasses import dataclass, field
 
@@ -15,11 +16,31 @@ from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.restriction import Restriction
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.export import export_mail, import_mail
-from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import Client, Envelope, MailData, Origin, ReceivedMessage, Recipient
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.sinks.api import Avoid, Expansion, Mail, NextHop, Route, Sink
 from tests.unit.smtp_edge.simulation.admin_calls import ask_for
+
+
+class Way(enum.StrEnum):
+    """How a message moves on, or how one is made from another (a `Derivation`)."""
+
+    TRANSFER = "transfer"
+    DRAIN = "drain"
+    MOVE = "move to a node"
+    RESTART = "restart"
+    DIVISION = "division"
+    TAKEOVER = "takeover"
+    TAKEOVER_IN_DATABASE = "takeover in a database"
+    IMPORT = "import"
+    ALIAS = "alias"
+    LIST = "list"
+    ANSWER = "answer"
+    PASSED_ON = "passed on"
+    REPORT = "report"
+    FILE = "file"
+    """`smtpmesh send` submits a message of the archive again."""
+
 
 RULES = {
     "policy": ("require_tags", "forbid_tags", "tls_min", "transit"),

@@ -10,11 +10,10 @@ from dataclasses import fields
 import pytest
 
 from router.policy import RoutePolicy
-from smtp_edge.core.queue.derive import is_report
-from smtp_edge.core.queue.ways import Way
+from smtp_edge.core.queue.derive import Derivation, is_report
 from smtp_edge.envelope import Origin
 from smtp_edge.tools.resend_routes import ResendRoutes
-from tests.unit.smtp_edge.simulation.rules_and_ways import ALL_RULES, ORIGINS, RULES, STEPS, TEXT, is_from, play
+from tests.unit.smtp_edge.simulation.rules_and_ways import ALL_RULES, ORIGINS, RULES, STEPS, TEXT, Way, is_from, play
 
 pytestmark = pytest.mark.slow
 
@@ -96,3 +95,7 @@ def test_a_file_is_refused_without_the_sender_and_login_that_its_rule_needs(way,
     assert not ResendRoutes(run.settings, origin.user, "smtp").find_difference(
         origin, origin.sender, ["ann@example.net"], content
     )
+
+
+def test_every_derivation_is_one_of_the_ways() -> None:
+    assert set(Derivation.__members__) <= set(Way.__members__)

@@ -10,7 +10,6 @@ from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
 from smtp_edge.core.queue.sql.read import count_everything
 from smtp_edge.core.queue.sql.schema.totals import Totals
 from smtp_edge.core.queue.sql.writing.adoption import count_adoptions, decode_data
-from smtp_edge.core.queue.ways import Way
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new
 
 ADOPTED = HistoryNote(AT, "adopted", detail="from other")
@@ -31,7 +30,7 @@ async def put_and_copy(store, **options):
 
 
 async def adopt(store, *copies):
-    return await store.adopt([(copy, decode_data(copy)) for copy in copies], ADOPTED, way=Way.TAKEOVER)
+    return await store.adopt([(copy, decode_data(copy)) for copy in copies], ADOPTED)
 
 
 class CustodyContract:

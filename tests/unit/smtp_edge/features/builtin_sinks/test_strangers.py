@@ -1,6 +1,5 @@
 """What each built-in sink does with a stranger's mail, and that such mail stays a stranger's when it returns."""
 
-import inspect
 import re
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -36,15 +35,9 @@ def build_signer(folder: Path, mail: str = "own") -> DKIM:
 
 
 @pytest.mark.parametrize("name", BUILT_IN)
-def test_each_built_in_sink_declares_what_it_does_with_strangers(name: str) -> None:
+def test_a_built_in_sink_that_signs_skips_strangers(name: str) -> None:
     kind = find_class(name)
-    declared = vars(kind).get("strangers")
-    assert declared in ("ignored", "skipped", "handled")
-    looks = re.search(
-        r"\.(origin\.)?stranger|(message|envelope|delivery)\.origin\b", inspect.getsource(inspect.getmodule(kind))
-    )
-    assert bool(looks) == (declared == "handled")
-    assert declared == "skipped" or not kind.signs
+    assert kind.strangers == "skipped" or not kind.signs
 
 
 async def test_the_node_does_not_show_a_strangers_message_to_a_sink_that_skips_them() -> None:

@@ -19,7 +19,6 @@ from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.writing.adoption import count_adoptions, list_transfers, read_messages
 from smtp_edge.core.queue.sql.writing.requests import build_token
 from smtp_edge.core.queue.sqlite.shrink import LOOK_S, STEP_S
-from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData
 from smtp_edge.features.copies.capture import CopiedMessage, LineagePosition, QueueChanges, merge
 from smtp_edge.features.copies.kept_queue import (
@@ -132,10 +131,8 @@ async def adopt(folder: Path, messages: list[KeptMessage]) -> list[Claim]:
     heir = build_store(folder)
     await heir.open()
     for item in messages:
-        assert await heir.adopt([(item.message, as_data(item))], build_note("adopted"), way=Way.TAKEOVER)
-        assert not await heir.adopt([(item.message, as_data(item))], build_note("adopted"), way=Way.TAKEOVER), (
-            "a repeat changes nothing"
-        )
+        assert await heir.adopt([(item.message, as_data(item))], build_note("adopted"))
+        assert not await heir.adopt([(item.message, as_data(item))], build_note("adopted")), "a repeat changes nothing"
     claims = await heir.claim(100, AT)
     await heir.close()
     return claims
@@ -224,7 +221,7 @@ async def test_a_transfer_without_a_copy_stays_and_its_repeat_is_recognised(stor
 async def test_a_raised_custody_number_reaches_the_keeper(store: CopiedStore, keeper: Keeper) -> None:
     await store.put(build_new())
     (copy,) = await keeper.read()
-    await store.adopt([(copy.message, as_data(copy))], build_note("adopted"), way=Way.TAKEOVER)
+    await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
     assert [count_adoptions(item.message) for item in await keeper.read()] == [1]
 
 
@@ -350,9 +347,7 @@ async def test_mail_that_other_relays_have_received_is_not_sent_again(
     await heir.put(arrived, accept_token=here.deliveries[0].transfer_token, claim=False)
     (key,) = list_transfers(copies[there.entry.queue_id].message)
     for copy in copies.values():
-        assert await heir.adopt(
-            [(copy.message, as_data(copy))], build_note("adopted"), {key: "X by relay-c"}, way=Way.TAKEOVER
-        )
+        assert await heir.adopt([(copy.message, as_data(copy))], build_note("adopted"), {key: "X by relay-c"})
     waiting = {claim.entry.queue_id for claim in await heir.claim(100, AT)}
     assert waiting == {arrived.entry.queue_id, nowhere.entry.queue_id}
     history = await heir.history(there.entry.queue_id)
@@ -370,7 +365,7 @@ async def test_mail_that_another_relay_had_taken_over_can_come_back(
     (copy,) = await keeper.read()
     await store.give_up({copy.queue_id: 1}, HistoryNote(AT, "moved", detail="taken over by relay-b"))
     assert not store.entries_count
-    assert await store.adopt([(copy.message, as_data(copy))], build_note("adopted"), way=Way.TAKEOVER)
+    assert await store.adopt([(copy.message, as_data(copy))], build_note("adopted"))
     assert [claim.entry.queue_id for claim in await store.claim(100, AT)] == [new.entry.queue_id]
 
 

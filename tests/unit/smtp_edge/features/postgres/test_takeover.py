@@ -23,7 +23,6 @@ from smtp_edge.core.queue.sql.schema.wait_rows import decode_policy
 from smtp_edge.core.queue.sql.store import DatabaseStore
 from smtp_edge.core.queue.sql.writing.requests import build_token
 from smtp_edge.core.queue.wait import NO_WAIT
-from smtp_edge.core.queue.ways import Way
 from smtp_edge.envelope import MailData
 from smtp_edge.features.postgres.heartbeats import DEAD_S, GAP_S, Heartbeats
 from tests.support.servers.postgresql import PostgreSQL, postgresql
@@ -31,7 +30,7 @@ from tests.unit.smtp_edge.core.queue.builders import AT, build_deferral, build_e
 from tests.unit.smtp_edge.core.queue.custody_contract import build_transfer
 from tests.unit.smtp_edge.core.queue.sqlite.stores import spooled
 from tests.unit.smtp_edge.features.postgres.claiming import claim_all
-from tests.unit.smtp_edge.simulation.rules_and_ways import play
+from tests.unit.smtp_edge.simulation.rules_and_ways import Way, play
 from tests.waiting import LIMIT_S, until
 
 pytest.importorskip("psycopg")

@@ -11,7 +11,6 @@ from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.writing.adoption import PAGE_BYTES, decode_data, list_transfers, split_pages
 from smtp_edge.core.queue.sql.writing.custody import read_custody, set_adoptions
 from smtp_edge.core.queue.sqlite.store import SQLiteStore
-from smtp_edge.core.queue.ways import Way
 from tests.unit.smtp_edge.core.queue.builders import build_end, build_new, build_note
 from tests.unit.smtp_edge.core.queue.sqlite.stores import open_local
 
@@ -46,9 +45,7 @@ async def test_only_open_deliveries_with_a_token_may_have_been_received_by_a_pee
     message["delivery"][2]["transfer_token"] = ""
     keys = list(list_transfers(before))
     assert list_transfers(message) == {keys[1]: 2}
-    await heir.adopt(
-        [(message, decode_data(message))], build_note("adopted"), dict.fromkeys(keys, "Q by peer"), way=Way.TAKEOVER
-    )
+    await heir.adopt([(message, decode_data(message))], build_note("adopted"), dict.fromkeys(keys, "Q by peer"))
     page = await heir.find(Selection(states=tuple(DeliveryState)), 10)
     assert [claim.delivery.state.value for claim in page.found] == ["failed", "relayed", "queued"]
 
