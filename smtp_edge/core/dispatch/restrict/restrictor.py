@@ -1,6 +1,6 @@
 """Gives new mail its restriction before it is stored, and stores a restriction that changes while its mail waits.
 
-New mail waits `PATIENCE_S` for the `route` sinks. Without their answer it is stored as undecided, and the answer is
+New mail waits `ACCEPT_WAIT_S` for the `route` sinks. Without their answer it is stored as undecided, and the answer is
 stored when it comes. The first attempt uses that answer too, so the sinks are not asked twice.
 """
 
@@ -15,7 +15,6 @@ import structlog
 from router.binding import Binding
 from router.policy import ANY_WAY, RoutePolicy
 from router.value import replace
-from smtp_edge.base.runtime.breadcrumbs import working_on
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES
 from smtp_edge.config.provider_demands import has_provider_fields
@@ -43,7 +42,7 @@ from smtp_edge.sinks.message.message import read_whole_header
 
 log = structlog.get_logger()
 
-PATIENCE_S = 0.05
+ACCEPT_WAIT_S = 0.05
 """How long new mail waits for the `route` sinks. With a higher value, a slow sink delays the 250 for longer."""
 LATE_COUNT_MAX = 2
 """After this many late answers in a row, new mail does not wait for the same sinks until they answer in time again."""
@@ -101,22 +100,22 @@ class Restrictor:
     async def restrict_new(self, new: NewEntry, *, client_waits: bool = False) -> NewEntry:
         """Return a new message with the restriction of each delivery. Raises MailDataLost.
 
-        A delivery is divided if the sinks treat its recipients differently. `PATIENCE_S` applies to the whole message
-        if its `client_waits`, and otherwise to every `TOGETHER_MAX` deliveries.
+        A delivery is divided if the sinks treat its recipients differently. `ACCEPT_WAIT_S` applies to the whole
+        message if its `client_waits`, and otherwise to every `TOGETHER_MAX` deliveries.
         """
         if not self.concerns(new):
             return new
         context = self._context
         if len(new.entry.data.header) >= HEADER_KEPT_MAX:
             new = await _note_providers(new)
-        until = context.now() + PATIENCE_S
+        until = context.now() + ACCEPT_WAIT_S
         deliveries: list[QueuedDelivery] = []
         claims = (replace(claim, delivery=item) for claim, item in zip(claim_fresh(new), new.deliveries, strict=True))
         for some in batched(claims, TOGETHER_MAX, strict=False):
             if deliveries:
                 await asyncio.sleep(0)
             deliveries += await self._restrict_some(
-                some, until if client_waits else context.now() + PATIENCE_S, len(deliveries)
+                some, until if client_waits else context.now() + ACCEPT_WAIT_S, len(deliveries)
             )
         return replace(new, deliveries=tuple(deliveries))
 
@@ -225,15 +224,12 @@ class Restrictor:
     async def _answer(self, question: EarlyQuestion, names: tuple[str, ...]) -> None:
         """Get the answer to a question, and count whether the sinks with these names were late."""
         early = self._context.early_answers
-        request = question.request
         early.open_count += 1
         try:
-            question.answer = await working_on(
-                request.queue_id, question.sinks.route(request, question.answers, early=True)
-            )
+            question.answer = await question.sinks.route(question.request, question.answers, early=True)
         finally:
             early.open_count -= 1
-        if self._context.now() - question.asked_at > PATIENCE_S:
+        if self._context.now() - question.asked_at > ACCEPT_WAIT_S:
             early.late_counts[names] += 1
         else:
             early.late_counts.pop(names, 0)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from router.policy import ANY_WAY, RoutePolicy, RouteRule, RouteTable
-from smtp_edge.core.dispatch.restrict.restrictor import LATE_COUNT_MAX, PATIENCE_S
+from smtp_edge.core.dispatch.restrict.restrictor import ACCEPT_WAIT_S, LATE_COUNT_MAX
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.envelope import Recipient, Transfer
 from smtp_edge.sinks.api import Message, NextHop, Route, RouteRequest, Sink
@@ -91,11 +91,11 @@ async def test_no_client_waits_for_a_sink_whose_last_answers_were_late(tmp_path:
     async with Bench(tmp_path, sink) as bench:
         for _ in range(LATE_COUNT_MAX):
             await bench.acceptor.accept(message())
-        await asyncio.sleep(2 * PATIENCE_S)
+        await asyncio.sleep(2 * ACCEPT_WAIT_S)
         sink.gate.set()
         await until(lambda: bench.counters.relayed == LATE_COUNT_MAX)
         sink.gate.clear()
-        monkeypatch.setattr("smtp_edge.core.dispatch.restrict.restrictor.PATIENCE_S", 10 * LIMIT_S)
+        monkeypatch.setattr("smtp_edge.core.dispatch.restrict.restrictor.ACCEPT_WAIT_S", 10 * LIMIT_S)
         async with asyncio.timeout(LIMIT_S):
             assert (await bench.acceptor.accept(message())).code == 250
 

@@ -46,7 +46,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         "core.dispatch.fetch.LOOKS_APART_S",
     ):
         monkeypatch.setattr(f"smtp_edge.{name}", 0.005)
-    monkeypatch.setattr(sink_chooser, "PATIENCE_S", 0)
+    monkeypatch.setattr(sink_chooser, "SCAN_PAUSE_S", 0)
 
 
 def bind(bench: Bench, sink: Sink, timeout_s: float | None = None) -> None:
