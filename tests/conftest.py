@@ -47,6 +47,10 @@ PEERS = TESTS.parent / ".venv" / "peers"
 SERVER_COMMANDS = ":".join(["/usr/sbin:/sbin:/usr/lib/dovecot", *sorted(glob.glob("/usr/lib/postgresql/*/bin"))])
 """Debian keeps the commands of servers here, outside the PATH of ordinary users."""
 
+os.environ["PATH"] = ":".join([*map(str, PEERS.glob("node/usr/bin")), os.environ.get("PATH", "")])
+if NODE := shutil.which("node"):
+    os.environ["PLAYWRIGHT_NODEJS_PATH"] = NODE  # instead of the Node.js in its wheel
+
 
 def is_in_slow_folder(item: pytest.Item) -> bool:
     return any(item.path.is_relative_to(folder) for folder in SLOW_FOLDERS)

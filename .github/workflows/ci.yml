@@ -28,12 +28,12 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends ca-certificates git procps
           git config --system --add safe.directory '*'
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # the tests run earlier releases beside this commit
           persist-credentials: false
       - name: Install micromamba, which provides Helm and the Python of the bare system
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: .ci/run ${{ matrix.part }} ${{ github.ref_type == 'tag' && matrix.part == 'visitor skipped' && '--release' || '' }}

@@ -39,11 +39,11 @@ jobs:
     env:
       FUZZER: ${{ matrix.fuzzer }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Go on from the corpus of the last night without a failure
-        uses: actions/cache@v4
+        uses: actions/cache@v6
         with:
           path: build/fuzz/corpus
           key: corpus-${{ matrix.fuzzer }}-${{ github.run_id }}
@@ -51,7 +51,7 @@ jobs:
       - run: python3 deploy/run.py bench "$FUZZER" --minutes 10 --keep build/fuzz
       - name: Keep the inputs that have failed
         if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.fuzzer }}
           path: build/fuzz/*-*

@@ -32,12 +32,12 @@ jobs:
           apt-get install -y -qq ca-certificates git openssl python3-venv binutils iproute2 procps chromium \
             libatomic1 mmdebstrap systemd-container buildah podman podman-compose runc netavark aardvark-dns iptables
           git config --system --add safe.directory '*'
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # the version and the trial of an upgrade need the history
           persist-credentials: false
       - name: Install micromamba, which provides the Python of the trial's systems
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Check that the tag is the version of its commit
@@ -45,7 +45,7 @@ jobs:
       # The other parts of the trial start podman or a kubelet, which need controllers in nested control groups. This
       # container delegates none, so whoever makes the release runs those parts before pushing the tag.
       - run: python3 deploy/run.py release --cache /cache --output dist/files --parts wheel git debian
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: files
           path: dist/files
@@ -57,7 +57,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: files
           path: files

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from deploy.tasks import debian
 from deploy.tasks.environment import NO_COMPILE
-from deploy.tasks.shell import PYTHON, ROOT, VENV, say
+from deploy.tasks.shell import PYTHON, ROOT, VENV, read, say
 
 PEERS = os.path.join(VENV, "peers")
 APT_PEERS = {
@@ -38,7 +38,6 @@ APT_PEERS = {
     "clamav-milter": "clamav-milter",
     "opendkim": "opendkim",
     "rspamd": "rspamd",
-    "node": "nodejs",
     "chromium": "chromium",
 }
 """Commands that tests drive, and the Debian packages that bring them."""
@@ -96,6 +95,7 @@ def install_peers() -> None:
         unpack_peers()
         install_helm()
         install_biome()
+        install_node()
         list(installed)
 
 
@@ -115,6 +115,14 @@ def install_helm() -> None:
 def install_biome() -> str | None:
     """Install the linter for JavaScript, unless the machine has it. Return its path, or None."""
     return shutil.which("biome") or install_conda("biome", "biome=2.4", "biome")
+
+
+def install_node() -> None:
+    """Install the version of Node.js that `.node-version` names, unless the machine has it. Debian's is older."""
+    wanted = read(os.path.join(ROOT, ".node-version")).strip()
+    present = subprocess.check_output(["node", "--version"], text=True) if shutil.which("node") else ""
+    if not present.startswith(f"v{wanted}."):
+        install_conda("node", f"nodejs={wanted}", "node")
 
 
 def install_conda(folder: str, package: str, command: str) -> str | None:

@@ -12,7 +12,8 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 TOP_LEVEL = {
-    ".ci", ".github", ".gitignore", ".python-version", "CHANGELOG.md", "LICENSE", "README.md", "deploy", "docs",
+    ".ci", ".github", ".gitignore", ".node-version", ".python-version", "CHANGELOG.md", "LICENSE", "README.md",
+    "deploy", "docs",
     "gossip", "proto", "pyproject.toml", "router", "smtp_edge", "tests",
 }  # fmt: skip
 
