@@ -5,47 +5,45 @@ import sys
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import IO
 
-from deploy.tasks import environment, parts, programs, shell
+from deploy.tasks import environment, parts, programs, shell, verdicts
 from deploy.tasks.environment import DEV_LOCK, RUN_LOCK
-from deploy.tasks.parts import SLOW_PARTS
+from deploy.tasks.parts import BACKGROUND_PARTS, QUIET_PARTS, SLOW_PARTS
 from deploy.tasks.shell import INTERRUPTED, fail, say
 
 CI_PARTS = ("visitor", "skipped", "lint", *SLOW_PARTS)
-RELEASE_PARTS = ("release", "alone", "upgrades")
 README_COMMANDS = ("demo", "test")
 
 
 def run_ci(arguments: list[str]) -> int:
     """Run the parts of the tests that the arguments name, or else all. `--release` adds those for a release."""
     names = [word for word in arguments if word != "--release"] or list(CI_PARTS)
-    known = (*CI_PARTS, *RELEASE_PARTS, "quick")
+    known = (*CI_PARTS, *QUIET_PARTS, "quick")
     if not set(names) <= set(known):
         return fail("usage: .ci/run [--release] [PART ...]; the parts are {}".format(", ".join(known)))
-    if "--release" in arguments:
-        names += [name for name in RELEASE_PARTS if name not in names]
+    is_release = "--release" in arguments
+    if is_release:
+        names += [name for name in QUIET_PARTS if name not in names]
     names.sort(key=lambda name: name != "visitor")  # it must not find what the others install
     notes: list[str] = []
+    others = set(names) - {"visitor"}
+    if others:
+        environment.prepare([RUN_LOCK, DEV_LOCK])
 
     @functools.cache
-    def set_up() -> None:
-        prepare_parts(set(names) - {"visitor"})
+    def install_peers() -> None:
+        if others - {"quick", *BACKGROUND_PARTS}:
+            programs.install_peers()
 
-    def run_one(name: str) -> int:
+    def run_one(name: str, output: IO[str] | None) -> int:
         if name == "visitor":
-            return visit(set_up, notes, is_release="--release" in arguments)
-        set_up()
-        return parts.run_part(name)
+            return visit(install_peers, notes, is_release=is_release)
+        if name not in BACKGROUND_PARTS:
+            install_peers()
+        return parts.run_part(name, output)
 
-    return parts.run_parts(names, run_one, notes)
-
-
-def prepare_parts(names: set[str]) -> None:
-    """Install what this set of parts needs on this machine."""
-    if names:
-        environment.prepare([RUN_LOCK, DEV_LOCK])
-    if names - {"quick", "lint", "simulation"}:
-        programs.install_peers()
+    return parts.run_parts(names, verdicts.remember(run_one) if is_release else run_one, notes)
 
 
 def visit(set_up: Callable[[], None], notes: list[str], is_release: bool) -> int:

@@ -1,21 +1,24 @@
 """What the commands of deploy/run.py would start. No test here starts those programs."""
 
 import ast
+import os
 import re
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
 
 from deploy import run
-from deploy.tasks import benches, changes, environment, linters, parts, programs, shell
+from deploy.tasks import benches, changes, environment, linters, parts, programs, shell, verdicts
+from tests.waiting import LIMIT_S
 
 BENCH = Path(shell.ROOT, "tests", "bench")
 
 
 @pytest.fixture
-def commands(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
+def commands(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[list[str]]:
     """Provide the commands that the script starts, each without its program. All of them succeed."""
     started: list[list[str]] = []
 
@@ -28,6 +31,8 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     monkeypatch.setattr(environment, "prepare", lambda locks: None)
     monkeypatch.setattr(programs, "install_peers", lambda: None)
     monkeypatch.setattr(programs, "install_visitor_tools", lambda: None)
+    monkeypatch.setattr(verdicts, "FOLDER", str(tmp_path / "verdicts"))
+    monkeypatch.setattr(verdicts, "find_commit", lambda: "first")
     return started
 
 
@@ -37,16 +42,19 @@ def fail_at(monkeypatch, word):
     monkeypatch.setattr(shell, "call", lambda words, output=None: call(words) or int(word in words))
 
 
+def list_parts(commands):
+    return [Path(words[-1]).stem for words in commands if "pytest" in words]
+
+
 @pytest.mark.parametrize("command", ["demo", "test"])
 def test_all_parts_run_after_one_has_failed(commands, monkeypatch, capsys, tmp_path, command):
     (tmp_path / "list").write_text("tests/test_root.py::test_owner\n")
     monkeypatch.setattr(parts, "SKIPPED", str(tmp_path / "list"))
     fail_at(monkeypatch, command)
     assert run.main(["ci"]) == 1
-    assert [words[1:3] for words in commands[:3]] == [["deploy.visitor", verb] for verb in ("make", "demo", "test")]
-    assert f"@{tmp_path}/list" in commands[3]
-    names = [Path(words[-1]).stem for words in commands if "pytest" in words]
-    assert names == ["skipped", "slow", "simulation", "e2e"]
+    assert [words[2] for words in commands if "deploy.visitor" in words] == ["make", "demo", "test"]
+    assert any(f"@{tmp_path}/list" in words for words in commands)
+    assert sorted(list_parts(commands)) == ["e2e", "simulation", "skipped", "slow"]
     assert capsys.readouterr().out.splitlines()[-1].startswith("FAILED: visitor;")
 
 
@@ -64,8 +72,43 @@ def test_a_release_runs_the_tests_that_measure_without_workers(commands):
     assert "-n" not in alone
 
 
+def test_the_simulation_runs_beside_other_parts_at_a_lower_priority(commands, monkeypatch, capsys):
+    both_run = threading.Barrier(2, timeout=LIMIT_S)
+    niceness = {}
+
+    def run_part(name, output):
+        both_run.wait()
+        niceness[name] = os.nice(0)
+        print(f"output of {name}", file=output, flush=True)
+        return 0
+
+    monkeypatch.setattr(parts, "run_part", run_part)
+    assert run.main(["ci", "simulation", "e2e"]) == 0
+    assert niceness == {"e2e": os.nice(0), "simulation": min(19, os.nice(0) + 5)}
+    assert capsys.readouterr().out.startswith("output of e2e\noutput of simulation\n")
+
+
+def test_a_release_repeats_only_the_parts_that_its_commit_has_not_passed(commands, monkeypatch):
+    fail_at(monkeypatch, "alone")
+    runs = []
+    for commit, words in [("first", ["--release"]), ("first", ["--release"]), ("first", []), ("second", ["--release"])]:
+        monkeypatch.setattr(verdicts, "find_commit", lambda commit=commit: commit)
+        commands.clear()
+        run.main(["ci", "e2e", *words])
+        runs.append(list_parts(commands))
+    everything = ["e2e", "release", "alone", "upgrades"]
+    assert runs == [everything, ["alone"], ["e2e"], everything]
+
+
+def test_a_checkout_with_changes_keeps_no_verdict(commands, monkeypatch):
+    monkeypatch.setattr(verdicts, "find_commit", lambda: None)
+    for _ in range(2):
+        run.main(["ci", "e2e", "--release"])
+    assert list_parts(commands).count("e2e") == 2
+
+
 def test_a_release_fails_without_a_bare_system(commands, monkeypatch, capsys):
-    monkeypatch.setattr(parts, "run_part", lambda name: 0)
+    monkeypatch.setattr(parts, "run_part", lambda name, output: 0)
     fail_at(monkeypatch, "make")
     assert run.main(["ci", "--release"]) == 1
     assert len(commands) == 1
