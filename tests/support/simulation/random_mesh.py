@@ -92,7 +92,7 @@ BATCHES = (
     "core.queue.cut_through.HISTORY_COUNT_MAX",
     "core.queue.sql.export.PAGE_COUNT",
     "core.queue.sql.export.STEP_COUNT_MAX",
-    "core.queue.sql.group_commit.BATCH_COUNT_MAX",
+    "core.queue.sql.writing.group_commit.BATCH_COUNT_MAX",
     "core.queue.sql.pick.DUE_MAX",
     "core.queue.sql.search.PAGE_ROWS",
     "core.queue.sql.store.STEP_COUNT_MAX",
@@ -111,7 +111,7 @@ BANDWIDTHS_MBPS = (2.0, math.inf)
 """The bandwidths between relays with large mail. At the first, a piece takes as long as a real one at 700 Mbit/s."""
 SIZES = {
     "core.queue.cut_through.LARGE_BYTES": PIECE_BYTES,
-    "core.queue.sql.sets.SMALL_BYTES": PIECE_BYTES,
+    "core.queue.sql.writing.bulk_rows.SMALL_BYTES": PIECE_BYTES,
     "features.copies.batch_budget.BYTES_MIN": PIECE_BYTES // 5,
     "features.copies.batch_budget.TRANSFER_S": 0.005,
     "features.copies.capture.PAGE_BYTES": 2 * PIECE_BYTES,
@@ -276,7 +276,7 @@ def draw_constants(seed: int) -> dict[str, float]:
         constants["core.queue.sql.queue_memo.MESSAGES_BYTES_MAX"] = 40
     if has("batches"):
         constants |= {name: rng.choice((2, 3, 5)) for name in BATCHES}  # with equal sizes, no batch would split another
-        constants["core.queue.sql.rows.ROWS_TOGETHER"] = rng.choice((1, 2))
+        constants["core.queue.sql.schema.rows.ROWS_TOGETHER"] = rng.choice((1, 2))
     return constants | SIZES if has("large") else constants
 
 

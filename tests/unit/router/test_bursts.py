@@ -105,7 +105,7 @@ def test_a_link_is_measured_the_same_together_as_one_by_one(bursts: list[tuple[i
     together, singly, now = build_warm(), build_warm(), 10.0
     for wanted, latency_s, pause_s in bursts:
         began, now = now + pause_s, now + pause_s + latency_s
-        count = min(wanted, singly.free_slots(A, now=began))
+        count = min(wanted, singly.adjacency.free_slots(A, now=began))
         ended = max(1, count - 1)
         together.begin(A, CLASS, now=began, size_bytes=100 * count, count=count)
         assert together.record_accepted(A, CLASS, [latency_s] * ended, size_bytes=100 * ended, began=began, now=now)

@@ -27,9 +27,9 @@ def declare_detour(mesh, *, direct_mbps, to_office_mbps, from_office_mbps=1000):
     mesh.relay("branch")
     mesh.relay("office")
     mesh.relay("gateway", ["main"])
-    mesh.estimate("branch", "gateway", bandwidth_mbps=direct_mbps)
-    mesh.estimate("branch", "office", bandwidth_mbps=to_office_mbps)
-    mesh.estimate("office", "gateway", bandwidth_mbps=from_office_mbps)
+    mesh.way("branch", "gateway", bandwidth_mbps=direct_mbps)
+    mesh.way("branch", "office", bandwidth_mbps=to_office_mbps)
+    mesh.way("office", "gateway", bandwidth_mbps=from_office_mbps)
 
 
 def test_a_burst_takes_the_wide_detour_and_the_narrow_line_does_not_finish_last():
@@ -63,8 +63,8 @@ def test_a_node_with_a_narrow_uplink_uses_that_of_a_peer():
         mesh.host("main")
         mesh.relay("a", ["main"])
         mesh.relay("b", ["main"])
-        mesh.estimate("a", "main", bandwidth_mbps=2)
-        mesh.estimate("b", "main", bandwidth_mbps=14)
+        mesh.way("a", "main", bandwidth_mbps=2)
+        mesh.way("b", "main", bandwidth_mbps=14)
         send(mesh, "a", 300, 100_000)
         assert finish(mesh) < 18
 
@@ -72,7 +72,7 @@ def test_a_node_with_a_narrow_uplink_uses_that_of_a_peer():
 def test_a_link_that_carries_few_messages_a_second_opens_a_longer_path():
     with Mesh() as mesh:
         declare_detour(mesh, direct_mbps=1000, to_office_mbps=1000)
-        mesh.estimate("branch", "gateway", capacity_mps=0.5)
+        mesh.way("branch", "gateway", capacity_mps=0.5)
         send(mesh, "branch", 100, 0)
         assert finish(mesh) < 15
 
@@ -84,7 +84,7 @@ def test_smaller_mail_of_the_same_sender_passes_attachments(narrow, size_bytes, 
         mesh.host("main")
         mesh.relay("branch")
         mesh.relay("gateway", ["main"])
-        mesh.estimate(*narrow, bandwidth_mbps=2)
+        mesh.way(*narrow, bandwidth_mbps=2)
         send(mesh, "branch", 12, 4 * MB)
         for at in range(12, 50, 4):
             send(mesh, "branch", 1, size_bytes, at=at)
@@ -137,7 +137,7 @@ def test_the_first_burst_fills_a_long_wide_line():
         mesh.host("main")
         mesh.relay("branch")
         mesh.relay("gateway", ["main"])
-        mesh.estimate("branch", "gateway", bandwidth_mbps=100, latency_s=0.15)
+        mesh.way("branch", "gateway", bandwidth_mbps=100, latency_s=0.15)
         send(mesh, "branch", 60, 400_000)
         assert finish(mesh) < 7
 
@@ -162,7 +162,7 @@ def declare_narrow_gateway(mesh):
     mesh.host("main")
     mesh.relay("branch")
     mesh.relay("gateway", ["main"])
-    mesh.estimate("gateway", "main", bandwidth_mbps=1)
+    mesh.way("gateway", "main", bandwidth_mbps=1)
 
 
 def test_uploads_of_minutes_leave_the_backlog_at_its_first_node_and_are_no_finding():
@@ -179,5 +179,5 @@ def test_a_peer_gets_mail_again_as_soon_as_its_line_is_wide():
     with Mesh() as mesh:
         declare_narrow_gateway(mesh)
         send(mesh, "branch", 12, 15 * MB)
-        mesh.run(30).estimate("gateway", "main", bandwidth_mbps=1000)
+        mesh.run(30).way("gateway", "main", bandwidth_mbps=1000)
         assert mesh.run(15).delivered == 12
