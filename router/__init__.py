@@ -1,9 +1,9 @@
 """Chooses the next hop of each message, and explains the choice. `docs/routing-internals.md` has a worked example.
 
 A message comes here from the routing sink, `MeshRouter` in `smtp_edge.sinks.engine.mesh_router`, which calls
-`RoutingEngine.pick`. `choice.next_hop` has the steps of the choice, and `choice.gate` says which hops may be used.
-`MeasuredLink.weight` turns availability and reliability into the length of a link, and `planning.paths` searches the
-shortest paths with networkx.
+`RoutingEngine.pick`. `choice.next_hop` has the steps of the choice, and `choice.views.gate` says which hops may be
+used. `MeasuredLink.weight` turns availability and reliability into the length of a link, and `planning.paths` searches
+the shortest paths with networkx.
 
 The result of the attempt comes back through `RoutingEngine.record`, which updates those measurements.
 `links.advertisement` describes them for gossip, and at each other node `planning.topology` puts them into the graph.

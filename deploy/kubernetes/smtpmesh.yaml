@@ -1,5 +1,5 @@
 # Rendered from the Helm chart with values.yaml, as docs/deploy.md describes.
-# Sources: 3c34a2dde872aebe
+# Sources: cbb5c0aa11ef70eb
 ---
 # Source: smtpmesh/templates/network.yaml
 apiVersion: networking.k8s.io/v1

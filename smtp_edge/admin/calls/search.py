@@ -24,7 +24,7 @@ from smtp_edge.core.queue.search.query import (
     build_condition,
     build_word_condition,
 )
-from smtp_edge.core.queue.search.searched_recipients import Naming
+from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
 from smtp_edge.core.queue.sql.finding.finder import Found, compute_span
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
@@ -86,10 +86,10 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
         response.before = page.before
     response.finished_since, response.refused_since = map(convert_time, await finder.find_reach())
     span = compute_span(query)
-    naming = Naming.read(request.filter.recipients, request.filter.words)
+    searched = SearchedRecipients.read(request.filter.recipients, request.filter.words)
     for item in items:
         has_texts = query.matches(item.facts)
-        named = naming.select_stored(item.facts) if has_texts or naming.required else set()
+        named = searched.select_stored(item.facts) if has_texts or searched.required else set()
         members = [] if isinstance(item, FoundRefusal) else find_members(item, named)
         if isinstance(item, FoundRefusal):
             record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
@@ -105,7 +105,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
                 find_cause=node.dispatcher.describe_cause,
             )
         count_max = request.recipients_max or RECIPIENTS_DEFAULT
-        narrow_recipients(record, named, count_max, only_named=bool(members or naming.required))
+        narrow_recipients(record, named, count_max, only_named=bool(members or searched.required))
         record.matches = span.first_id <= item.queue_id < span.end_id and has_texts
         record.matches &= _has_name_and_status(record, query)
         record.matches &= not (request.origins and query.attempt)  # a look-up does not check the attempts

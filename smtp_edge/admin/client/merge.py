@@ -15,7 +15,7 @@ from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.search.query import COPIES_MAX
-from smtp_edge.core.queue.search.searched_recipients import Naming
+from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 BY_URGENCY = (
@@ -68,10 +68,10 @@ def drop_other_members(records: Sequence[pb.MailRecord], wanted: pb.MailFilter) 
 
     A peer that has got only a few copies cannot tell that they belong to a large message.
     """
-    naming = Naming.read(wanted.recipients, wanted.words)
+    searched = SearchedRecipients.read(wanted.recipients, wanted.words)
 
     def is_named(record: pb.MailRecord) -> bool:
-        return bool(naming.select(record.sender, record.recipients))
+        return bool(searched.select(record.sender, record.recipients))
 
     large = {record.origin for record in records if record.recipient_count > COPIES_MAX and is_named(record)}
 

@@ -219,7 +219,7 @@ def _find_doubts(cursor: Cursor, source: str, queue_ids: list[str]) -> dict[str,
 def _find_transferred(cursor: Cursor, doubts: Mapping[str, Key], relays: Sequence[str]) -> dict[Key, str]:
     """Return the deliveries in `doubts` that another node has received, each with a sentence that says where.
 
-    Another node's entry counts only if it has passed more nodes than the dead node's (see `sql.custody`). Otherwise
+    Another node's entry counts only if it has passed more nodes than the dead node's (see `writing.custody`). Otherwise
     two nodes could each drop the message in favour of the other.
     """
     transferred: dict[Key, str] = {}

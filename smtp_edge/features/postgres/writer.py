@@ -33,11 +33,11 @@ from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 from smtp_edge.core.queue.sql.writing.changes import Change
 from smtp_edge.core.queue.sql.writing.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.features.postgres.bulk_sql import apply_sets
 from smtp_edge.features.postgres.connection import AWAY, PostgresConnection, is_away, translate
 from smtp_edge.features.postgres.files import store_files
 from smtp_edge.features.postgres.servers import IS_SAFE, GivenUp
 from smtp_edge.features.postgres.session import QueueTaken, Remainder, Sessions
-from smtp_edge.features.postgres.sets import apply_sets
 
 log = structlog.get_logger()
 

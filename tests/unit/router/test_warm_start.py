@@ -188,7 +188,7 @@ def test_a_relay_that_looks_for_its_cluster_does_not_take_all_connections() -> N
     assert joined.adjacency.free_slots(A, now=0.0) == 5
     receive_reports(joined, [None], now=1.0)
     alone.on_timer(now=5.0)
-    assert (joined.adjacency.free_slots(A, now=1.0), alone.free_slots(A, now=5.0)) == (25, 50)
+    assert (joined.adjacency.free_slots(A, now=1.0), alone.adjacency.free_slots(A, now=5.0)) == (25, 50)
 
 
 def test_mx_hosts_are_not_remembered() -> None:

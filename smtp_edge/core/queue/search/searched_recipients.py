@@ -14,7 +14,7 @@ from smtp_edge.core.queue.search.query import (
 
 
 @dataclass(frozen=True, slots=True)
-class Naming:
+class SearchedRecipients:
     """The parts of a search that can name recipients."""
 
     required: tuple[Condition, ...] = ()
@@ -23,7 +23,7 @@ class Naming:
     """The words without a field. Such a word names the recipients that it matches, unless it matches the sender."""
 
     @classmethod
-    def read(cls, recipients: Iterable[str], words: Iterable[str]) -> Naming:
+    def read(cls, recipients: Iterable[str], words: Iterable[str]) -> SearchedRecipients:
         """Read the recipients and the words of a search."""
         split = [split_prefix(word) for word in words if word.strip()]
         required = [build_condition(Field.RECIPIENT, recipients)]

@@ -30,8 +30,8 @@ from smtp_edge.core.queue.sql.schema.rows import PAGE_BYTES
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 from smtp_edge.core.queue.sql.writing.changes import Change
 from smtp_edge.core.queue.sql.writing.group_commit import GroupCommitWriter, Job, JobResult
+from smtp_edge.core.queue.sqlite.bulk_sql import apply_sets
 from smtp_edge.core.queue.sqlite.checkpoint import WriteAheadLog
-from smtp_edge.core.queue.sqlite.sets import apply_sets
 from smtp_edge.core.queue.sqlite.shrink import Shrinker
 
 log = structlog.get_logger()

@@ -1,6 +1,6 @@
 """Converts a message to 7-bit text, ASCII addresses or shorter lines for a server that cannot take it unchanged.
 
-    the next hop                                 the message is converted (`smtp.conversion`) and sent again
+    the next hop                                 the message is converted (`mime.conversion`) and sent again
     offers no 8BITMIME, SMTPUTF8 or BINARYMIME   at once, unless that harms it; then if no other hop takes it unchanged
     refuses its long lines or 8-bit text         at once, because the refusal would cause a bounce
     refuses it with 5yz in any other words       at once, if it has a long line or a NUL, and unless that harms it

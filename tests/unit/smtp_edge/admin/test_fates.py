@@ -4,6 +4,8 @@ import pytest
 
 from smtp_edge.admin.client.fates import list_fates
 from smtp_edge.admin.client.merge import merge_records
+from smtp_edge.admin.responses.records import narrow_recipients
+from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
@@ -13,7 +15,11 @@ def outcome(status, name, count=1, **fields):
 
 def judge(outcomes, total=2, **wanted):
     record = pb.MailRecord(node_name="a", origin="a/1", recipient_count=total, outcomes=outcomes)
-    return list_fates(merge_records([record])[0], pb.MailFilter(**wanted))
+    wanted = pb.MailFilter(**wanted)
+    recipients = [address for item in outcomes for address in item.recipients]
+    named = SearchedRecipients.read(wanted.recipients, wanted.words).select(record.sender, recipients)
+    narrow_recipients(record, named, count_max=10, only_named=False)  # as the node does that answers
+    return list_fates(merge_records([record])[0], wanted)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
-"""SQL that stores and reads the counts of each quarter of an hour (see `queue.tally`).
+"""SQL that stores and reads the counts of each quarter of an hour (see `statistics.tally`).
 
 Each process writes rows of its own, so a restarted node need not read the earlier counts. Reports add the rows up.
-The pages of `queue.outage_log` are further rows, which are pruned with the others.
+The pages of `statistics.outage_log` are further rows, which are pruned with the others.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """Prepares the rows for bulk SQL statements, which store many new messages or many outcomes of attempts at once.
 
 Every statement has to wait for the GIL again, and with PostgreSQL for a round trip. A batch needs only a few bulk
-statements, however many messages it has. The statements are in `sqlite.sets` and `postgres.sets`, and have the effect
+statements, however many messages it has. The statements are in the modules `bulk_sql`, and have the effect
 of `insert.put` and `settle.settle`. The changes of one batch were submitted concurrently, so any order is valid.
 """
 

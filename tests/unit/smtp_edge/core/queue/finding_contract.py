@@ -21,7 +21,7 @@ from smtp_edge.core.queue.search.query import (
     build_rough_query,
     build_word_condition,
 )
-from smtp_edge.core.queue.search.searched_recipients import Naming
+from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.sql.finding import finder, index, messages, refusals
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -91,7 +91,7 @@ class FindingContract:
             assert await find_all(store, query) == [queue_id]
         (found,) = (await store.finder.search(query, "", 1)).found
         record = convert_mail(found, "relay", {}, with_events=False)
-        narrow_recipients(record, Naming.read(["old@"], []).select_stored(found.facts), 10, only_named=True)
+        narrow_recipients(record, SearchedRecipients.read(["old@"], []).select_stored(found.facts), 10, only_named=True)
         assert [list(outcome.recipients) for outcome in record.outcomes] == [["new@example.net"]]
 
     @pytest.mark.slow

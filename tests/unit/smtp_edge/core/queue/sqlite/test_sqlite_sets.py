@@ -16,7 +16,7 @@ from smtp_edge.core.queue.entry import DeliveryState, Settlement, claim_fresh
 from smtp_edge.core.queue.sql.schema.rows import ADDITIONS, SCHEMA
 from smtp_edge.core.queue.sql.writing.changes import Put, Settle
 from smtp_edge.core.queue.sql.writing.group_commit import Job
-from smtp_edge.core.queue.sqlite.sets import apply_sets
+from smtp_edge.core.queue.sqlite.bulk_sql import apply_sets
 from tests.unit.smtp_edge.core.queue.builders import AT, build_end, build_new, build_note
 
 NEWS = [build_new(), build_new("a", "b"), build_new(addresses=("ü@example.org",)), build_new(queue_id="1234")]
@@ -70,7 +70,7 @@ def test_a_set_has_the_effect_of_its_changes(puts, ends, size):
     by = "me" * (len(ends) % 2)
     settles = [Settle(ends[start : start + size], "me", AT, by) for start in range(0, len(ends), size)]
     batches = [puts[:size], puts[size:], settles + settles[:1]]
-    with patch("smtp_edge.core.queue.sqlite.sets.COUNT_MIN", 1):
+    with patch("smtp_edge.core.queue.sqlite.bulk_sql.COUNT_MIN", 1):
         assert find_effect(batches, apply_sets) == find_effect(batches, lambda *_: {})
 
 

@@ -1,4 +1,4 @@
-"""Bulk SQL for SQLite, which stores many messages or outcomes of attempts with few statements (see `sql.sets`).
+"""Bulk SQL for SQLite, which stores many messages or outcomes of attempts with few statements (`bulk_rows`).
 
 Rows are passed as one JSON array, so that a statement is compiled once. Results are returned as one JSON array too,
 because the thread has to wait for the GIL again after each row that it fetches.

@@ -1,4 +1,4 @@
-"""Bulk SQL for PostgreSQL, which stores many messages or outcomes of attempts with few statements (see `sql.sets`).
+"""Bulk SQL for PostgreSQL, which stores many messages or outcomes of attempts with few statements (`bulk_rows`).
 
 Rows are sent as one JSON array, so that the statements never change and are planned once.
 """
