@@ -16,6 +16,7 @@ import grpc
 
 from gossip.linkstate import NodeId
 from gossip.pki.identity import Identity, Member, server_name
+from gossip.search_list import qualify_address
 from gossip.transport.duplicate_identity import INSTANCE_KEY, read_instance
 from gossip.wire.frames import Memo
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
@@ -145,6 +146,7 @@ def open_channel(
 ) -> grpc.aio.Channel:
     """Open a channel to an address, where the server must present the certificate of `node`.
 
+    Pass a host name through `qualify_address` first.
     A member chooses the address that it advertises, so gRPC must not read a scheme such as `unix:` in it.
     """
     credentials = grpc.ssl_channel_credentials(identity.ca_pem, identity.key_pem, identity.certificate_pem)
@@ -164,6 +166,8 @@ async def open_stream(
     Raises grpc.aio.AioRpcError if the peer refuses the session, and TimeoutError if it does not answer.
     """
     options = BALANCER_OPTIONS if is_balancer else None
+    async with asyncio.timeout(timeout_s):
+        address = await qualify_address(address)
     async with open_channel(identity, member.node_id, address, options=options) as channel:
         async with asyncio.timeout(timeout_s):
             await channel.channel_ready()

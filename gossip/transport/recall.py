@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 import grpc
 
 from gossip.pki.identity import Identity, IdentityError
+from gossip.search_list import qualify_address
 from gossip.transport.client import fetch_certificate, open_channel
 from gossip.transport.memos import is_written_by
 from gossip.wire.codec import decode_memo
@@ -74,7 +75,7 @@ async def _ask(identity: Identity, address: str) -> list[Recalled]:
         keeper = identity.member(await fetch_certificate(identity, address), at=at)
         if keeper.node_id == identity.node_id:
             return []
-        async with open_channel(identity, keeper.node_id, address) as channel:
+        async with open_channel(identity, keeper.node_id, await qualify_address(address)) as channel:
             answer: pb.RecallResponse = await pb_grpc.GossipStub(channel).Recall(pb.RecallRequest(), timeout=FIRST_S)
         memos = [decode_memo(memo) for memo in (*answer.earlier, answer.memo)]
     except OSError, grpc.RpcError, IdentityError, WireError:

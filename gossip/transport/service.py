@@ -24,9 +24,10 @@ from gossip.pki.identity import Identity, IdentityError, Member
 from gossip.protocol.effects import Effects
 from gossip.protocol.machine import Machine
 from gossip.protocol.member_view import MemberView
+from gossip.search_list import qualify_address
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipEvent, GossipStats
-from gossip.transport.client import fetch_certificate, look_up, open_channel
+from gossip.transport.client import EntranceAddress, fetch_certificate, look_up, open_channel
 from gossip.transport.duplicate_identity import INSTANCE_BITS
 from gossip.transport.grpc_log import Repeats
 from gossip.transport.listener import Listener
@@ -262,7 +263,8 @@ class GossipService(Gossip):
         return self._member_of(await fetch_certificate(self._identity, address)).node_id
 
     async def find_address(self, node: NodeId, address: str) -> str:
-        return await self._entrances.find_address(node, address)
+        found = await self._entrances.find_address(node, address)
+        return found if isinstance(found, EntranceAddress) else await qualify_address(found)
 
     def is_distant(self, node: NodeId) -> bool:
         return self._entrances.is_distant(node)

@@ -13,6 +13,7 @@ import grpc
 from gossip.linkstate import NodeId, NodeInfo
 from gossip.pki.identity import Identity, IdentityError
 from gossip.protocol.machine import Machine
+from gossip.search_list import qualify_address
 from gossip.transport.client import WINDOW_OPTIONS, fetch_certificate, look_up, open_channel
 from gossip.transport.tunnels.paths import Network, Path
 from smtpmesh.gossip.v1 import gossip_pb2 as pb
@@ -141,7 +142,8 @@ class Dialler:
 
     async def _ask(self, path: Path, info: NodeInfo, stack: contextlib.AsyncExitStack, *, to_authority: bool) -> Stream:
         """Have the first node of a path open the rest of it."""
-        channel = open_channel(self._identity, path[0], info.gossip_address, options=WINDOW_OPTIONS)
+        address = await qualify_address(info.gossip_address)
+        channel = open_channel(self._identity, path[0], address, options=WINDOW_OPTIONS)
         stub: Any = pb_grpc.TunnelsStub(await stack.enter_async_context(channel))
         call = stub.Open()
         with contextlib.suppress(*BROKEN):  # the reply has the reason

@@ -11,7 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from smtp_edge.base.dns.search_list import RESOLV_CONF
+from gossip.search_list import RESOLV_CONF
 from smtp_edge.config.values.endpoints import DNS_PORT, Endpoint
 
 THIS_MACHINE = "127.0.0.1"
