@@ -46,7 +46,9 @@ class Binding:
     avoided: tuple[str, ...] = ()
     """The ids of the exits that sinks have avoided, if nothing else binds the message. `exits` has the others."""
     awaits: str = ""
-    """While the sinks have not decided, and so there are no exits, a digest of the sinks and routes that may."""
+    """While the sinks have not decided, and so there are no exits, a digest of the node's sinks and routes."""
+    needs: tuple[str, ...] = ()
+    """With `awaits`, those that have a say, as in `sink hours`. Any node that has them may decide."""
 
     @property
     def hop_ids(self) -> tuple[str, ...]:

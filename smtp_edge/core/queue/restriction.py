@@ -25,4 +25,5 @@ def allow_the_same(one: Binding | None, other: Binding | None) -> bool:
     """Return True if two bindings differ at most in the order of their exits."""
     if one is None or other is None:
         return one is other
-    return (set(one.exits), one.avoided, one.awaits) == (set(other.exits), other.avoided, other.awaits)
+    is_awaiting_the_same = (one.awaits, one.needs) == (other.awaits, other.needs)
+    return is_awaiting_the_same and (set(one.exits), one.avoided) == (set(other.exits), other.avoided)

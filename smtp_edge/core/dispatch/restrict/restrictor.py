@@ -21,7 +21,14 @@ from smtp_edge.config.provider_demands import has_provider_fields
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.early_answers import EarlyQuestion
 from smtp_edge.core.dispatch.hops.next_hop import find_constraints, make_request
-from smtp_edge.core.dispatch.restrict.rules import build_undecided, find_inherited, restrict
+from smtp_edge.core.dispatch.restrict.rules import (
+    agrees_with,
+    build_undecided,
+    find_inherited,
+    list_needs,
+    list_needs_of_expansion,
+    restrict,
+)
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery, list_providers
 from smtp_edge.core.queue.classify import split_token
 from smtp_edge.core.queue.entry import (
@@ -161,7 +168,7 @@ class Restrictor:
     async def _foresee(self, claim: Claim, until: float) -> Restriction:
         """Return the restriction of mail that awaits expansion, from the rules for its present recipients.
 
-        Its targets are not known yet. So if any rule applies, it waits for a node that has the same rules.
+        Its targets are not known yet. So if any rule applies, it waits for a node that has the sinks and routes.
         """
         delivery = claim.delivery
         groups = self._context.configuration.classifier.regroup(claim).groups
@@ -172,9 +179,10 @@ class Restrictor:
         )
         bindings = (restrict(self._context, part.waiting, _read_advice(part)).binding for part in parts)
         has_hosts = any(binding is not None and not binding.provider for binding in bindings)
-        return (
-            Restriction(policy, build_undecided(self._context)) if has_hosts or policy.confines_mail else UNRESTRICTED
-        )
+        if not (has_hosts or policy.confines_mail):
+            return UNRESTRICTED
+        needs = list_needs_of_expansion(self._context, [part.waiting for part in parts])
+        return Restriction(policy, build_undecided(self._context, needs))
 
     async def _ask_until(self, claims: Iterable[Claim], until: float) -> list[_Part]:
         """Ask the sinks about deliveries, and return their parts when all have answers, or at the time `until`."""
@@ -258,20 +266,44 @@ class Restrictor:
         """Restrict a delivery anew before an attempt, and return its binding. A change is stored in the background.
 
         The last binding stays in force while the sinks name no hop, and for mail that is only handed to a peer.
+        Undecided mail becomes this node's own, so that it follows later changes of the sinks here.
         """
         claim = waiting.claim
         before = claim.delivery.wait.binding
         is_only_carried = waiting.peers_only and before is not None and bool(before.exits)
-        if is_only_carried or isinstance(advice.answer, Unreachable):
+        is_undecided = before is not None and bool(before.awaits)
+        if is_only_carried or (isinstance(advice.answer, Unreachable) and not is_undecided):
             return before
         restriction = restrict(self._context, waiting, advice)
-        if restriction.binding == before:
+        if restriction.binding == before and not is_undecided:
             return before
         delivery = self._apply(claim, restriction)
         waiting.rebind(delivery.wait.binding, delivery.wait.bound_by)
         if not allow_the_same(before, delivery.wait.binding):
             self._context.tasks.spawn(self._store(Rebinding(delivery, before)))
         return restriction.binding
+
+    def adopt_if_agreed(self, waiting: WaitingDelivery, inherited: Binding) -> None:
+        """Make an inherited binding this node's own if its rules give the same. The delivery does not wait for that."""
+        context = self._context
+        has_waited = bool(waiting.claim.delivery.wait.reason)
+        if waiting.is_compared or not has_waited or context.early_answers.open_count >= OPEN_MAX:
+            return
+        waiting.is_compared = True
+        if list_needs(context, waiting):
+            context.tasks.spawn(self._compare(waiting, inherited), at_once=True)
+
+    async def _compare(self, waiting: WaitingDelivery, inherited: Binding) -> None:
+        context = self._context
+        now = context.now()
+        request = make_request(waiting, find_constraints(waiting, now), now)
+        question = EarlyQuestion(request, context.configuration.sinks, now)
+        await self._answer(question, question.sinks.name_advisers(request))
+        if waiting.claim.delivery.wait.binding != inherited or not isinstance(question.answer, Advice):
+            return
+        if agrees_with(context, waiting, question.answer, inherited):
+            waiting.rebind(inherited, context.node_id)
+            await self._store(Rebinding(waiting.claim.delivery, inherited))
 
     def _apply(self, claim: Claim, restriction: Restriction) -> QueuedDelivery:
         """Return a delivery with a new restriction. An inherited binding stays one, and does not lose its last exit."""

@@ -1,7 +1,7 @@
 """Builds the restriction of a delivery from its route, its header and the answers of the `route` sinks.
 
     the first that applies                  binds the delivery to
-    a sink has given no list of hops yet    nothing, so that no other node sends it
+    a sink has given no list of hops yet    nothing, so that no node without that sink sends it
     a sink names exits                      those, or the ones among them that a provider's field demands
     a provider's field                      the route's hosts of that provider
     the route has `users`                   the hosts of the route
@@ -10,31 +10,52 @@
 Avoided hosts are left out of each list. A sink that names a peer leaves the choice to that node.
 
 The node that has made a binding makes it anew at each retry. Other nodes inherit it, and keep to it. Only if it comes
-from avoided hosts alone, their own sinks still have a say about the other hosts. This module does no I/O.
+from avoided hosts alone, their own sinks still have a say about the other hosts.
+
+The first node may never return, and configurations change. So a node takes a binding as its own if it has the sinks and
+routes that undecided mail needs, or if its own rules arrive at the same hosts. This module does no I/O.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from router.binding import Binding, BoundExit
-from router.class_ids import DIRECT_PREFIX
+from router.class_ids import DIRECT_PREFIX, split_class_id
 from router.decision import PEER
 from router.value import replace
 from smtp_edge.core.dispatch.context import Context
+from smtp_edge.core.dispatch.hops.next_hop import find_constraints, make_request
 from smtp_edge.core.dispatch.waiting_delivery import WaitingDelivery
 from smtp_edge.core.queue.entry import Claim
-from smtp_edge.core.queue.restriction import Restriction
+from smtp_edge.core.queue.restriction import Restriction, allow_the_same
 from smtp_edge.sinks.api import Route, Unreachable
 from smtp_edge.sinks.engine.advice import Advice
+
+SINK = "sink "
+ROUTE = "route "
+"""The prefixes of the names in `Binding.needs`."""
 
 
 def restrict(context: Context, waiting: WaitingDelivery, advice: Advice | None) -> Restriction:
     """Return the restriction of a delivery. `advice` is None if the sinks have yet to answer."""
-    delivery = waiting.claim.delivery
     inherited = find_inherited(context, waiting.claim)
     if inherited is not None and not inherited.avoided:
-        return delivery.restriction
+        return waiting.claim.delivery.restriction
+    return _apply_rules(context, waiting, advice, inherited)
+
+
+def agrees_with(context: Context, waiting: WaitingDelivery, advice: Advice, inherited: Binding) -> bool:
+    """Return True if the rules of this node bind a delivery to the very hosts that it has inherited."""
+    if inherited != inherited.without_local():  # such a host is another one on each machine
+        return False
+    return allow_the_same(inherited, _apply_rules(context, waiting, advice, None).binding)
+
+
+def _apply_rules(
+    context: Context, waiting: WaitingDelivery, advice: Advice | None, inherited: Binding | None
+) -> Restriction:
+    delivery = waiting.claim.delivery
     if advice is None or isinstance(advice.answer, Unreachable):
-        return Restriction(delivery.policy, inherited or build_undecided(context))
+        return Restriction(delivery.policy, inherited or build_undecided(context, list_needs(context, waiting)))
     avoided = tuple(sorted({*advice.avoided, *(inherited.avoided if inherited is not None else ())}))
     if isinstance(advice.answer, Route) and not advice.is_from_router:
         binding = _bind_to_named(context, waiting, advice.answer, avoided, inherited)
@@ -46,7 +67,7 @@ def restrict(context: Context, waiting: WaitingDelivery, advice: Advice | None) 
 def find_inherited(context: Context, claim: Claim) -> Binding | None:
     """Return the binding of a delivery if another node has made it, so that this one must not loosen it."""
     wait = claim.delivery.wait
-    if wait.binding is None or wait.binding.awaits == context.configuration.rules_digest:
+    if wait.binding is None or _may_decide(context, wait.binding):
         return None
     if wait.bound_by:
         return None if wait.bound_by == context.node_id else wait.binding
@@ -54,9 +75,50 @@ def find_inherited(context: Context, claim: Claim) -> Binding | None:
     return None if is_first_node else wait.binding
 
 
-def build_undecided(context: Context) -> Binding:
-    """Return the binding of mail that only a node with the sinks and routes of this one may route."""
-    return Binding((), is_ordered=False, awaits=context.configuration.rules_digest)
+def build_undecided(context: Context, needs: Iterable[str]) -> Binding:
+    """Return the binding of mail that only a node with certain sinks and routes of this one may route."""
+    return Binding((), is_ordered=False, awaits=context.configuration.rules_digest, needs=tuple(sorted(set(needs))))
+
+
+def list_needs(context: Context, waiting: WaitingDelivery) -> list[str]:
+    """Return the `route` sinks that have a say about a delivery, and its route if that binds it."""
+    now = context.now()
+    request = make_request(waiting, find_constraints(waiting, now), now)
+    needs = [f"{SINK}{name}" for name in context.configuration.sinks.name_advisers(request)]
+    route = split_class_id(waiting.claim.delivery.class_id)[0]
+    if context.configuration.classifier.table.find_binding(route) is not None:
+        needs.append(f"{ROUTE}{route}")
+    return needs
+
+
+def list_needs_of_expansion(context: Context, parts: Sequence[WaitingDelivery]) -> list[str]:
+    """Return the sinks and routes from which the targets of an alias get their rules."""
+    routes = (f"{ROUTE}{split_class_id(part.claim.delivery.class_id)[0]}" for part in parts)
+    return [
+        *(f"{SINK}{expander.name}" for expander in context.configuration.sinks.expanders),
+        *(need for part in parts for need in list_needs(context, part)),
+        *(route for route in routes if _has(context, route)),
+    ]
+
+
+def list_lacking(context: Context, binding: Binding) -> list[str]:
+    """Return the sinks and routes that undecided mail needs, and that this node does not have."""
+    return [need for need in binding.needs if not _has(context, need)]
+
+
+def _has(context: Context, need: str) -> bool:
+    """Return True if this node has a sink, or has a route that restricts its mail."""
+    if need.startswith(ROUTE):
+        route = context.configuration.classifier.table.find_class(need.removeprefix(ROUTE))
+        return route is not None and (route.binding is not None or route.policy.confines_mail)
+    return any(context.configuration.sinks.find(event, need.removeprefix(SINK)) for event in ("route", "expand"))
+
+
+def _may_decide(context: Context, binding: Binding) -> bool:
+    """Return True if mail is undecided, and this node has what it needs. Release 0.14.0 has stored only the digest."""
+    if binding.needs:
+        return not list_lacking(context, binding)
+    return binding.awaits == context.configuration.rules_digest
 
 
 def _bind_to_named(
@@ -65,7 +127,7 @@ def _bind_to_named(
     """Return the binding of a delivery whose hops a sink has named."""
     hops = list(filter(None, (context.find_named(item.hop) for item in route.hops)))
     if not hops:
-        return inherited or build_undecided(context)
+        return inherited or build_undecided(context, list_needs(context, waiting))
     hop_ids = [
         hop_id for hop_id in dict.fromkeys((*waiting.passed, *(hop.id for hop in hops))) if hop_id not in avoided
     ]
