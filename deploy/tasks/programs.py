@@ -20,6 +20,7 @@ APT_PEERS = {
     "nft": "nftables",
     "setpriv": "util-linux",
     "strace": "strace",
+    "mkfs.btrfs": "btrfs-progs",
     "dovecot": "dovecot-core",
     "knotd": "knot",
     "unbound": "unbound",

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.base.runtime.mapped_files import overwrite_in_place
 from smtp_edge.base.runtime.task_variables import setting
 
 MARKS_FILE = "working-on"
@@ -85,6 +86,7 @@ class Breadcrumbs:
 
     def __init__(self, folder: Path) -> None:
         with (folder / MARKS_FILE).open("w+b", buffering=0) as file:
+            overwrite_in_place(file.fileno())
             file.write(_EMPTY * SLOTS_COUNT)
             self._marks = mmap.mmap(file.fileno(), 0)
         self._traceback = folder / TRACEBACK_FILE

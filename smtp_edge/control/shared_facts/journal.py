@@ -22,6 +22,7 @@ import msgspec
 from gossip.durable_file import replace_file
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.base.monitoring.problems import Problems
+from smtp_edge.base.runtime.mapped_files import prepare_wal_index
 from smtp_edge.config.file_lookup import exists
 
 PAGE_COUNT = 1000
@@ -279,6 +280,7 @@ class Journal(abc.ABC):
     def _connect(self) -> sqlite3.Connection:
         if not exists(self._path):
             replace_file(self._path, b"", mode=0o600)
+        prepare_wal_index(self._path)
         connection = sqlite3.connect(self._path, check_same_thread=False)
         self._connection = connection
         connection.executescript(_TABLES)

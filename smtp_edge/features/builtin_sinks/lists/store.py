@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from router.addresses import canonical_address, list_spellings
+from smtp_edge.base.runtime.mapped_files import prepare_wal_index
 from smtp_edge.sinks.api import verp_tag
 
 Effect = tuple[str, ...]
@@ -194,9 +195,9 @@ class Store:
         """For each list, its members by the tags in their bounce addresses. The first bounce of a post builds this."""
         self._held = folder / "held"
         self._held.mkdir(exist_ok=True)
-        self._connection = sqlite3.connect(
-            folder / "lists.sqlite", timeout=BUSY_S, isolation_level=None, check_same_thread=False
-        )
+        path = folder / "lists.sqlite"
+        prepare_wal_index(path)
+        self._connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None, check_same_thread=False)
         self._connection.execute("PRAGMA journal_mode = WAL")
         self._connection.execute("PRAGMA synchronous = FULL")
         with self._lock, self._connection:

@@ -15,6 +15,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+from smtp_edge.base.runtime.mapped_files import prepare_wal_index
 from smtp_edge.features.builtin_sinks.replication.databases import (
     Applied,
     Conflict,
@@ -197,6 +198,7 @@ class SQLite:
         return await asyncio.get_running_loop().run_in_executor(self._thread, run)
 
     def _open(self) -> sqlite3.Connection:
+        prepare_wal_index(self._path)
         connection = sqlite3.connect(
             f"{self._path.as_uri()}?mode=rw",
             timeout=self._timeout_s,
