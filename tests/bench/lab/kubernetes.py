@@ -26,6 +26,8 @@ PROGRAMS = {
 }
 ADDRESS = "192.0.2.1"
 """The address of the machine, at which pods reach the trial's own servers."""
+SITE_DOMAIN = "corp.example"
+"""The machine's search domain, which its pods inherit, as in most clouds."""
 IMAGE = "localhost/smtpmesh"
 """The name of the image under trial. Its tag is `trial`."""
 CGROUPS = Path("/sys/fs/cgroup")
@@ -146,7 +148,7 @@ def start_cluster(folder: Path, image: Path) -> None:
         "oomScoreAdj": int(Path("/proc/self/oom_score_adj").read_text()),
         "clusterDNS": [ADDRESS],
         "clusterDomain": "cluster.local",
-        "resolvConf": "",
+        "resolvConf": "/etc/resolv.conf",
         "syncFrequency": "5s",
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {"nodefs.available": "1%"},
@@ -195,7 +197,7 @@ def hide_host(folder: Path) -> None:
         (own := folder / "host" / place[1:]).mkdir(parents=True)
         run("mount", "--bind", own, place)
     for name, text in {
-        "resolv.conf": f"nameserver {ADDRESS}",
+        "resolv.conf": f"nameserver {ADDRESS}\nsearch {SITE_DOMAIN}",
         "hosts": f"127.0.0.1 localhost\n{ADDRESS} machine",
     }.items():
         (folder / "host" / name).write_text(f"{text}\n")
