@@ -466,7 +466,7 @@ class Machine:
         late_s = self._detector.record_timer(now)
         if now >= self._hello_at:
             self._hello_at = max(self._hello_at + self._settings.hello_s, now)
-            self._sessions.send_hellos(effects, now, late_s)
+            self._sessions.send_hellos(effects, now, wall, late_s)
             links = self._links.update_if_due(now)
             if links is not None:
                 self._origination.publish(Kind.LINKS, links, now)

@@ -149,7 +149,7 @@ class PeerSessions:
 
     # -- hellos --------------------------------------------------------------------------------------------------------
 
-    def send_hellos(self, effects: Effects, now: float, late_s: float) -> None:
+    def send_hellos(self, effects: Effects, now: float, wall: int, late_s: float) -> None:
         """Send the hellos that are due, and close the sessions that neither end wants any more."""
         for peer, session in list(self.by_peer.items()):
             session.age_known()
@@ -164,16 +164,18 @@ class PeerSessions:
                 effects.drops.append((peer, "no longer neighbours"))
                 continue
             if session.is_hello_due(self._neighbourhood.reserves.compute_rest_s(peer), now):
-                self._send_hello(peer, effects, now, lag_ms=int(late_s * 1000))
+                self._send_hello(peer, effects, now, lag_ms=int(late_s * 1000), wall=wall)
         self.advertise(now)
         self._detector.plan(now)
 
-    def _send_hello(self, peer: NodeId, effects: Effects, now: float, *, lag_ms: int = 0) -> None:
+    def _send_hello(self, peer: NodeId, effects: Effects, now: float, *, lag_ms: int = 0, wall: int = 0) -> None:
         session = self.by_peer[peer]
         wanted = peer in self._neighbourhood.neighbours or session.fetching
         rest_s = self._neighbourhood.reserves.compute_rest_s(peer) if session.heard_back else 0
         root = self._database.root()
-        hello = session.next_hello(root, len(self._database), now, lag_ms=lag_ms, wanted=wanted, rest_s=rest_s)
+        hello = session.next_hello(
+            root, len(self._database), now, lag_ms=lag_ms, wanted=wanted, rest_s=rest_s, wall=wall
+        )
         effects.frames.append((peer, hello))
 
     def on_hello(self, peer: NodeId, session: GossipSession, hello: Hello, effects: Effects, now: float) -> None:

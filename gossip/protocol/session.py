@@ -108,7 +108,9 @@ class GossipSession:
         """Return True if the peer is known to have exactly this record."""
         return self.known.get(key) == mark or self.known_before.get(key) == mark
 
-    def next_hello(self, root: int, records: int, now: float, *, lag_ms: int, wanted: bool, rest_s: int = 0) -> Hello:
+    def next_hello(
+        self, root: int, records: int, now: float, *, lag_ms: int, wanted: bool, rest_s: int = 0, wall: int = 0
+    ) -> Hello:
         """Build the next hello, which acknowledges the peer's last one and describes the local database."""
         if self.is_resting and not rest_s:
             self.restart_timeouts(now)
@@ -122,7 +124,9 @@ class GossipSession:
         if self.hello is not None:
             heard = self.hello.sequence
             held_ms = int(1000 * (now - self.hello_at))
-        return Hello(self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms, rest_s=rest_s)
+        return Hello(
+            self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms, rest_s=rest_s, sent_at=wall
+        )
 
     def record_hello(self, hello: Hello, now: float) -> bool:
         """Record a hello from the peer. Return True if it is the first that acknowledges one of this node's."""
@@ -143,6 +147,12 @@ class GossipSession:
                 before = self.round_trip_s
                 self.round_trip_s = trip_s if before is None else before + (trip_s - before) / 8
         return became_two_way
+
+    def measure_clock_ahead_s(self, now: float, wall: int) -> float | None:
+        """Return how far the peer's clock is ahead of this node's, to some seconds; None if it has not said."""
+        if self.hello is None or not self.hello.sent_at:
+            return None
+        return self.hello.sent_at + now - self.hello_at - wall
 
     def two_way(self) -> bool:
         """Return True if the session works in both directions, that is, the peer also receives this node's frames."""

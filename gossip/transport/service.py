@@ -96,6 +96,8 @@ SAVE_AGAIN_S = 0.1
 """The time by which a save is put off while the previous one has not ended."""
 SAVE_AFTER_S = {EventKind.NODE_FORGOTTEN: 0.0, EventKind.NODE_REVOKED: 0.0, EventKind.NODE_JOINED: 0.5}
 """The events after which the state is saved sooner. Members join in bursts, which one save should cover."""
+UNREADABLE_SHOWN_S = 3600.0
+"""How long a state file is reported that could not be read, although a good one has replaced it."""
 WARN_AGAIN = timedelta(days=1)
 FIRST_LOOKUP_S = 1.0
 """How long a starting node waits for the addresses of its seeds. It then asks for its memos at their names."""
@@ -157,6 +159,9 @@ class GossipService(Gossip):
         self._repeats = Repeats()
         self._seeds = Seeds(settings, random.Random())
         state = load_state(state_path)
+        self._read_fault = state.fault
+        self._read_at = time.monotonic()
+        self._write_fault = ""
         self._unmet_seeds = {seed for seed in settings.join if not state.epoch or seed in state.unmet_seeds}
         epoch = max(state.epoch + 1, int(time.time()))
         self._machine = Machine(
@@ -193,7 +198,7 @@ class GossipService(Gossip):
 
     async def start(self) -> str:
         await self._listener.start(self._settings.listen, fixed_window=self._settings.forward_calls)
-        save_state(self._state_path, self._encode_state())
+        self._save(self._encode_state())
         return self._listener.address
 
     def _add_services(self, server: grpc.aio.Server) -> None:
@@ -210,7 +215,12 @@ class GossipService(Gossip):
         await self._listener.stop()
         if self._saving is not None:
             await self._saving
-        save_state(self._state_path, self._encode_state())
+        self._save(self._encode_state())
+
+    @property
+    def state_fault(self) -> str:
+        is_recent = time.monotonic() - self._read_at < UNREADABLE_SHOWN_S
+        return self._write_fault or (self._read_fault if is_recent else "")
 
     def certificate_ends(self) -> tuple[CertificateEnd, ...]:
         database = self._machine.database
@@ -336,7 +346,10 @@ class GossipService(Gossip):
         self._save_at = now + SAVE_S
         self._warn_of_ends()
         content = self._encode_state()
-        self._saving = asyncio.get_running_loop().run_in_executor(None, save_state, self._state_path, content)
+        self._saving = asyncio.get_running_loop().run_in_executor(None, self._save, content)
+
+    def _save(self, content: bytes) -> None:
+        self._write_fault = save_state(self._state_path, content)
 
     def _encode_state(self) -> bytes:
         return encode_state(self._machine, self._memos, self.list_unmet_seeds())

@@ -223,6 +223,7 @@ def _encode_hello(hello: Hello) -> pb.Hello:
         protocol=hello.protocol,
         held_ms=min(UINT32_MAX, hello.held_ms),
         rest_s=hello.rest_s,
+        sent_at=min(UINT32_MAX, max(0, hello.sent_at)),
     )
 
 
@@ -237,6 +238,7 @@ def _decode_hello(message: pb.Hello) -> Hello:
         message.protocol,
         message.held_ms,
         message.rest_s,
+        message.sent_at,
     )
 
 

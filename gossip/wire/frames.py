@@ -56,6 +56,7 @@ class Hello:
     protocol: int = PROTOCOL
     held_ms: int = 0
     rest_s: int = 0
+    sent_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)

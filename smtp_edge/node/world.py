@@ -18,8 +18,11 @@ from gossip.linkstate import NodeId
 from gossip.pki.identity import Identity, IdentityError, certificate_der, node_id_of
 from gossip.transport.service import GossipService
 from router.engine import RoutingEngine
-from smtp_edge.base.monitoring.overload_monitor import read_machine
+from smtp_edge.base.monitoring.overload_monitor import Resources, read_machine
 from smtp_edge.base.storage.spool import check_writable
+from smtp_edge.config.settings import Settings
+from smtp_edge.config.worker_files import find_folders
+from smtp_edge.config.workers import Worker
 from smtp_edge.core.dispatch.hops.targets import DeliveryTargets
 from smtp_edge.core.queue.entry import utc_now
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -28,6 +31,7 @@ from smtp_edge.core.send.outbound import Outbound
 from smtp_edge.features.notify.notifier import CallUrl
 from smtp_edge.features.notify.urls import call_apprise
 from smtp_edge.node.stores import create_store
+from smtp_edge.setup.retired_workers import count_left
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.mesh_router import MeshRouter
 
@@ -39,8 +43,17 @@ def read_node_ids(certificates: Iterable[Path]) -> Iterator[NodeId]:
             yield node_id_of(certificate_der(read_limited(path)))
 
 
-def examine_machine(data_dir: Path) -> tuple[int, int]:
-    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks.
+def list_emptied_workers(settings: Settings, worker: Worker) -> list[NodeId]:
+    """Return the removed workers of this machine that hold no mail, and so are not started. Blocks; raises OSError."""
+    folders = find_folders(worker.shared_dir(settings.node.data_dir))
+    emptied = (number for number, folder in folders.items() if number > worker.count and not count_left(folder))
+    return list(
+        read_node_ids(worker.find_certificate(settings, number) for number in emptied if number != worker.number)
+    )
+
+
+def examine_machine(data_dir: Path) -> Resources:
+    """Measure the disk of `data_dir` and the memory. Blocks.
 
     Raises OSError if the disk cannot be examined, or if the spool cannot be written. The queue's own commits would not
     reveal that, because only large mail needs the spool.
@@ -66,8 +79,9 @@ class World:
     """The file that a reload reads."""
     load_identity: Callable[[Path, Path, Path], Identity] = Identity.load
     read_node_ids: Callable[[Iterable[Path]], Iterable[NodeId]] = read_node_ids
+    list_emptied_workers: Callable[[Settings, Worker], Iterable[NodeId]] = list_emptied_workers
     create_store: Callable[..., DatabaseStore] = create_store
-    read_machine: Callable[[Path], tuple[int, int]] = examine_machine
+    read_machine: Callable[[Path], Resources] = examine_machine
     """Returns the free space on the disk of a folder, and the memory in use."""
 
     inbound: type[Inbound] = Inbound

@@ -268,6 +268,10 @@ class SimulatedRelay:
             mesh=replace(settings.mesh, advertise=self.address),
         )
 
+    def is_emptied(self) -> bool:
+        """Return True for a removed worker that has no mail, and is not started any more."""
+        return self.worker.retiring and not self.running and not self._is_stranded()
+
     def _is_stranded(self) -> bool:
         """Return True if the supervisor would find mail on the disk of this worker, which is no longer configured."""
         with TemporaryDirectory(dir=self.disk.folder.parent) as data_dir:

@@ -17,6 +17,7 @@ from gossip.pki.identity import Identity
 from router.engine import RoutingEngine
 from router.policy import RouteTable
 from router.settings import RouterSettings
+from smtp_edge.base.monitoring.overload_monitor import Resources
 from smtp_edge.config.settings import QueueSettings, Settings
 from smtp_edge.core.receive.inbound import Inbound
 from smtp_edge.core.send.outbound import Outbound
@@ -82,6 +83,7 @@ def build_world(machine: Machine, environment: Environment, rng: random.Random, 
     strategy = environment.strategy
 
     workers = topology.expand(topology.relays[machine.name].machine)
+    siblings = [topology.relays[name].node_id for name in workers]
 
     def derive_rng() -> random.Random:
         return random.Random(rng.getrandbits(64))
@@ -125,9 +127,12 @@ def build_world(machine: Machine, environment: Environment, rng: random.Random, 
         rng=derive_rng,
         create_key=lambda: rng.randbytes(16).hex(),
         load_identity=lambda *_: KeylessIdentity(machine),
-        read_node_ids=lambda _: [topology.relays[name].node_id for name in workers],
+        read_node_ids=lambda _: siblings,
+        list_emptied_workers=lambda *_: [
+            it.node_id for it in environment.machines.values() if it.node_id in siblings and it.is_emptied()
+        ],
         create_store=create_store,
-        read_machine=lambda _: (0 if machine.disk.fault is DiskFault.FULL else FREE_BYTES, 0),
+        read_machine=lambda _: Resources(0 if machine.disk.fault is DiskFault.FULL else FREE_BYTES, 0),
         inbound=ModelledInbound,
         outbound=cast(Any, build_outbound),
         gossip=cast(Any, partial(MachineGossip, machine, environment.machines, clock)),

@@ -23,6 +23,7 @@ from gossip.pki.identity import Authority, Identity, write_new
 from gossip.pki.revocation_files import build_text
 from gossip.transport.client import OPTIONS
 from smtp_edge.admin.server.server import AdminServer
+from smtp_edge.base.monitoring.overload_monitor import Resources
 from smtp_edge.config.load import load_configuration
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.values.section import parse_section
@@ -110,7 +111,9 @@ class RealNode:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         path = self.folder / "node.toml"
-        self.node = Node(load_configuration(path)[0], World(config_path=path, read_machine=lambda _: (FREE_BYTES, 0)))
+        self.node = Node(
+            load_configuration(path)[0], World(config_path=path, read_machine=lambda _: Resources(FREE_BYTES, 0))
+        )
         await self.node.store.open()
         await self.node.start(AdminServer(self.node))
         try:

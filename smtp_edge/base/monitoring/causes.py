@@ -755,7 +755,7 @@ class Cause(enum.StrEnum):
         text="""
             Messages carry [rules](routing.md#rules-of-a-route) from another node that this node or its hosts do not
             meet. They wait or are held. So does mail whose hosts another node's sinks have yet to name, or all of whose
-            hosts a sink avoids. Add their route here, or override the rules with `smtpmesh queue move` or
+            hosts a sink avoids. Add their route or sink here, or override the rules with `smtpmesh queue move` or
             `queue release`.
         """,
     )
@@ -930,6 +930,17 @@ class Cause(enum.StrEnum):
             Free the resource that the finding names.
         """,
     )
+    NO_INODES = Entry(
+        name="no-inodes",
+        topic=Topic.NODE,
+        level=WARNING,
+        title="the disk of node {} runs out of inodes",
+        step="Delete needless files on the disk of node.data_dir.",
+        text="""
+            The disk of `node.data_dir` can hold few or no further files, whatever space is free (`df -i`). Without
+            inodes, the node refuses large messages and cannot save its state, which is critical. Delete needless files.
+        """,
+    )
     REPLIES_OVERDUE = Entry(
         name="replies-overdue",
         topic=Topic.NODE,
@@ -1041,9 +1052,9 @@ class Cause(enum.StrEnum):
         title="a node cannot keep its state",
         step="Check the space and the permissions of node.data_dir.",
         text="""
-            A file with the use of quotas, the counts of senders or the operator's orders cannot be written, or was
-            damaged. Mail flows, but after a restart a limit may be exceeded or an order forgotten. Check the free space
-            and the permissions of `node.data_dir`.
+            A file with the use of quotas, the counts of senders, the operator's orders or the members cannot be
+            written, or was damaged. Mail flows, but after a restart a limit may be exceeded, or an order or an absent
+            member forgotten. Check the free space and the permissions of `node.data_dir`.
         """,
     )
     ORDERS_UNSAVED = Entry(
@@ -1300,6 +1311,17 @@ class Cause(enum.StrEnum):
             A smart host is drained on only some nodes, because the [order](operations.md#orders) was for single nodes,
             or a node takes no orders from others. Repeat `smtpmesh host drain NAME` or `smtpmesh host undrain NAME`, if
             necessary on that node.
+        """,
+    )
+    CLOCKS_DIFFER = Entry(
+        name="clocks-differ",
+        topic=Topic.CLUSTER,
+        level=WARNING,
+        title="the clocks of the nodes differ",
+        step="Synchronise the clocks with NTP.",
+        text="""
+            A node's clock is a minute or more away from those of the others. Mail flows, but shared limits can be
+            miscounted, and reports give wrong times. Of two nodes either may be wrong. Check `timedatectl` on each.
         """,
     )
     VERSIONS_DIFFER = Entry(

@@ -65,6 +65,7 @@ class Readings:
     """A description of the queue's storage failure, such as a disk error; empty if there is none."""
     refusing: bool = True
     """True if the store accepts no mail because of `trouble`."""
+    free_inodes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

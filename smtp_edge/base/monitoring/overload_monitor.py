@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 
@@ -36,6 +37,15 @@ _MEMINFO = Path("/proc/meminfo")
 _GROUP_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 
 
+class Resources(NamedTuple):
+    """What is left of the disk of the data folder, and the resident memory of this process."""
+
+    free_bytes: int
+    memory_bytes: int
+    free_inodes: int | None = None
+    """None if the file system creates inodes as it needs them."""
+
+
 class OverloadMonitor:
     """Measures the disk, queue and memory of one process, and calls `on_change` when its spare capacity changes.
 
@@ -48,7 +58,7 @@ class OverloadMonitor:
     def __init__(
         self,
         settings: QueueSettings,
-        read: Callable[[], tuple[int, int]],
+        read: Callable[[], Resources],
         *,
         workers: int = 1,
         entries: Callable[[], int],
@@ -63,7 +73,7 @@ class OverloadMonitor:
         self._read = read
         self._thread = ThreadPoolExecutor(1, "overload")
         """Runs `read`. In the default pool, it would wait behind the writes to a disk that hangs."""
-        self._reading: asyncio.Future[tuple[int, int]] | None = None
+        self._reading: asyncio.Future[Resources] | None = None
         self._stall = Stall()
         self._check_queue = check_queue
         self._entries = entries
@@ -98,16 +108,17 @@ class OverloadMonitor:
         """Measure disk, queue and memory once, and report a change. A disk that cannot be examined counts as failed."""
         self._check_queue()
         try:
-            free_bytes, memory_bytes = await self._read_in_time()
+            resources = await self._read_in_time()
             trouble = self._trouble()
             refusing = self._refusing()
         except OSError as error:
-            free_bytes = 0
-            memory_bytes = 0
+            resources = Resources(0, 0)
             trouble = f"node.data_dir: {error.strerror}"
             refusing = True
         had_trouble = bool(self.readings.trouble)
-        self.readings = Readings(free_bytes, self._entries(), memory_bytes, trouble, refusing)
+        self.readings = Readings(
+            resources.free_bytes, self._entries(), resources.memory_bytes, trouble, refusing, resources.free_inodes
+        )
         before = self.pressure
         self.pressure = self._gauge.read(self.readings, self._now())
         if self.pressure.overloaded != before.overloaded:
@@ -121,7 +132,7 @@ class OverloadMonitor:
         if after != (before.overloaded, before.headroom_permille, had_trouble):
             self._on_change(self.pressure)
 
-    async def _read_in_time(self) -> tuple[int, int]:
+    async def _read_in_time(self) -> Resources:
         """Return the result of `read`, or the last one if it is late. Raises OSError, also if the disk hangs."""
         reading = self._reading or asyncio.get_running_loop().run_in_executor(self._thread, self._read)
         self._reading = reading
@@ -138,13 +149,14 @@ class OverloadMonitor:
             return reading.result()
         if self._stall.lasted_s >= HUNG_S:
             raise OSError(errno.ETIMEDOUT, "its disk hangs")
-        return self.readings.free_bytes, self.readings.memory_bytes
+        return Resources(self.readings.free_bytes, self.readings.memory_bytes, self.readings.free_inodes)
 
 
-def read_machine(data_dir: Path) -> tuple[int, int]:
-    """Return the free bytes on the disk of `data_dir`, and the resident memory. Blocks, and raises OSError."""
+def read_machine(data_dir: Path) -> Resources:
+    """Measure the disk of `data_dir` and the memory. Blocks, and raises OSError."""
     disk = os.statvfs(data_dir)
-    return disk.f_bavail * disk.f_frsize, read_memory()
+    has_limit = disk.f_files and disk.f_bavail  # on a full disk, XFS and ZFS report no inodes either
+    return Resources(disk.f_bavail * disk.f_frsize, read_memory(), disk.f_favail if has_limit else None)
 
 
 def build_limits(settings: QueueSettings, workers: int) -> OverloadLimits:

@@ -111,6 +111,8 @@ class Member:
     """Whether it has `mesh.no_direct_link`."""
     has_reserve: bool = False
     """Whether this node's link to it is a reserve."""
+    clock_ahead_s: float | None = None
+    """How far its clock is ahead of this node's, if the two have a session."""
     has_open_sibling: bool = False
     """Whether this node reaches another worker of its machine. `judge` fills this in."""
 
@@ -158,6 +160,10 @@ class HealthInputs:
     headroom_permille: int = 1000
     scarce: str = ""
     """The resource that limits the headroom."""
+    free_inodes: int | None = None
+    """How many more files the disk of the data folder can hold; None if it has no such limit."""
+    gossip_state_fault: str = ""
+    """Why the saved state of gossip could not be read at the start, or cannot be written."""
     open_files: int = 0
     open_files_max: int = 0
     client_wait_s: float = 0.0

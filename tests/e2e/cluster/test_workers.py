@@ -296,6 +296,10 @@ def test_the_queue_of_a_removed_worker_is_drained(cluster: Cluster, relay: Relay
     assert ledger.delivered == 60
     assert smtpmesh(relay, "check-config").stderr in ("", f"smtpmesh: warning: {NOT_OPTIMISED}\n")
     relay.server.stop()
+    relay.server.spawn()
+    cluster.wait_relay(relay)
+    assert "relay-a-2" not in smtpmesh(relay, "nodes").stdout
+    relay.server.stop()
     relay.config.write_text(whole)  # and it takes mail again when there are two
     relay.workers = 2
     relay.server.spawn()

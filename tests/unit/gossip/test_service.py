@@ -173,6 +173,16 @@ async def test_a_state_file_that_cannot_be_read_is_a_warning(tmp_path: Path, aut
         async with running(node):
             await node.start()
     assert "gossip.state_unreadable" in [line["event"] for line in lines]
+    assert node.service.state_fault == f"{tmp_path}/n1.state could not be read at the start: it is damaged"
+
+
+async def test_a_state_file_that_cannot_be_written_is_reported(tmp_path: Path, authority: Authority) -> None:
+    node = Node(tmp_path, authority, "n1")
+    assert not node.service.state_fault
+    (tmp_path / "n1.state").mkdir()
+    async with running(node):
+        await node.start()
+        assert node.service.state_fault == f"{tmp_path}/n1.state cannot be written: Is a directory"
 
 
 @pytest.mark.slow

@@ -53,6 +53,12 @@ def three(state: MemberState = MemberState.UP, **odd: Any) -> dict[str, Any]:
     return {"members": [replace(usual, name="mx1", state=state, **odd), usual, replace(usual, name="mx3")]}
 
 
+def clocks(*ahead_s: float) -> dict[str, Any]:
+    """Return this node, and others whose clocks are ahead of its own by these times."""
+    others = (Member(f"mx{number}", MemberState.UP, clock_ahead_s=it) for number, it in enumerate(ahead_s, 1))
+    return {"members": [Member(NODE, MemberState.SELF), *others]}
+
+
 def alone(*ages_s: float) -> dict[str, Any]:
     """Return this node and other members, which have been unreachable for these times."""
     lost = [Member(f"mx{at}", MemberState.UNREACHABLE, since_s=age_s) for at, age_s in enumerate(ages_s, 1)]
@@ -78,6 +84,9 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     (("overloaded", NODE, "critical"), {"is_overloaded": True, "headroom_permille": 0}),
     (("overloaded", NODE, "critical"), {"open_files": 768, "open_files_max": 768}),
     (("low-headroom", NODE, "warning"), {"headroom_permille": 400}),
+    (("no-inodes", NODE, "warning"), {"free_inodes": 99}),
+    (("no-inodes", NODE, "critical"), {"free_inodes": 0}),
+    (("clocks-differ", "mx1", "warning"), clocks(7200, 0)),
     (("queue-fails", NODE, "critical"), {"trouble": "the disk fails", "is_overloaded": True}),
     (("queue-fails", NODE, "critical"), {"problems": [UNWRITTEN], "is_overloaded": True}),
     (("reload-refused", NODE, "warning"), {"reload_mistakes": ["a typo"]}),
@@ -212,6 +221,8 @@ def test_the_alerts_name_only_causes_that_exist_and_each_reported_cause_is_in_th
         three(MemberState.LEFT, software="0", sections={"reply": "2"}, drains={"out": True}),
         three(software=""),  # it has a session again, but its records have not arrived yet
         three(sections={}),
+        clocks(30, -20),
+        {"free_inodes": 100},
     ],
 )
 def test_ordinary_states_cause_no_finding(fields: dict[str, Any]) -> None:
@@ -221,6 +232,24 @@ def test_ordinary_states_cause_no_finding(fields: dict[str, Any]) -> None:
 def test_a_difference_names_the_section_and_the_odd_node() -> None:
     (finding,) = judge(HealthInputs(name=NODE, **three(sections={"reply": "2"})))
     assert finding.text == "the section reply on mx1 differs from that on the other nodes"
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "text"),
+    [
+        ((-7200, 0), f"the clock of mx1 is 2.0 h behind that of {NODE}"),
+        ((7200, 7201), f"the clock of {NODE} is 2.0 h behind that of mx1"),
+        ((7200,), f"the clock of mx1 is 2.0 h ahead of that of {NODE}"),
+        ((-7200,), f"the clock of {NODE} is 2.0 h ahead of that of mx1"),
+    ],
+)
+def test_every_node_blames_the_same_clock(ahead_s: tuple[float, ...], text: str) -> None:
+    assert [finding.text for finding in judge(HealthInputs(name=NODE, **clocks(*ahead_s)))] == [text]
+
+
+def test_a_fault_of_the_state_of_gossip_is_a_warning() -> None:
+    findings = judge(HealthInputs(name=NODE, gossip_state_fault="it is damaged"))
+    assert identify(findings) == [("state-file", "gossip.state", "warning")]
 
 
 def test_a_state_file_that_cannot_be_written_is_a_part_of_a_failing_disk() -> None:

@@ -85,3 +85,20 @@ def test_a_stopped_relay_that_returns_cut_off_uses_none_of_the_quota(mesh):
     mesh.heal()
     mesh.run(60)
     assert (mesh.delivered, mesh.throttled("ses")) == (40, 0)
+
+
+@pytest.mark.parametrize("others", ["", "b"])
+def test_a_removed_worker_leaves_the_rest_of_a_quota_although_nobody_heard_it_stop(mesh, others):
+    share_account(mesh, "a", "40/day", workers=2)
+    for name in others:
+        mesh.relay(name, exits=["ses"])
+    send(mesh, "a-2", count=10, at=2)
+    mesh.run(10).kill("a")
+    mesh.run(1)
+    for name in ("a-1", "a-2"):
+        mesh.relays[name].set_workers(1)
+    mesh.restart("a")
+    send(mesh, "a", count=40, at=30)
+    mesh.run(50)
+    assert (mesh.delivered, mesh.throttled("ses")) == (40, 0)
+    assert {finding.cause for finding in mesh.health()} == {"quota"}

@@ -413,3 +413,15 @@ def test_a_dead_node_is_not_blamed_for_mail_whose_host_is_down(mesh: Mesh) -> No
     mesh.kill("out")
     send(mesh, "a", 2)
     assert read_stops(mesh.run(20)) == {"exit-down:out": ("default",)}
+
+
+def test_a_wrong_clock_is_named_until_it_is_right(mesh):
+    mesh.host("ses")
+    for name in "abc":
+        mesh.relay(name, exits=["ses"])
+    member = mesh.run(5).relays["c"]._environment.clock.world.by_id[mesh.relays["c"].node_id]
+    member.wall_offset_s = 7200
+    (finding,) = mesh.run(3).health()
+    assert (finding.key, set(finding.nodes)) == ("clocks-differ:c", {"a", "b", "c"})
+    member.wall_offset_s = 0
+    assert not mesh.run(3).health()

@@ -126,3 +126,14 @@ async def test_a_measurement_that_hangs_is_trouble(tmp_path: Path, monkeypatch: 
 
 def test_the_kernel_says_what_there_is_and_what_is_used() -> None:
     assert 0 < read_memory() < read_memory_limit()
+
+
+@pytest.mark.parametrize(("inodes", "free_blocks", "shown"), [(1000, 10**6, 0), (0, 10**6, None), (1000, 0, None)])
+async def test_inodes_count_if_they_are_limited_and_the_disk_has_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inodes: int, free_blocks: int, shown: int | None
+) -> None:
+    disk = os.statvfs_result((4096, 4096, 10**6, free_blocks, free_blocks, inodes, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    room = Surroundings().build(tmp_path)
+    await room.measure()
+    assert room.readings.free_inodes == shown
