@@ -408,7 +408,7 @@ def test_the_sender_reads_no_term_of_the_router(obstacle: Obstacle, age: timedel
     report = (done.reports[0].entry.data.inline or b"").replace(b"\r\n", b" ")
     words = b" ".join(report.split())
     assert re.findall(rb"(?<!554 )hold:|host:main|no path|no slot", words) == []
-    quotes_reply = "{detail}" in obstacle and obstacle not in FULL_LINES
+    quotes_reply = "{detail}" in obstacle and obstacle not in (*FULL_LINES, Obstacle.UNDECIDED)
     assert (b"554 hold: on" in words) == quotes_reply, "a host's reply is quoted as it is"
 
 
