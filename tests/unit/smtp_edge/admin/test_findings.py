@@ -248,8 +248,8 @@ def test_every_node_blames_the_same_clock(ahead_s: tuple[float, ...], text: str)
 
 
 def test_a_fault_of_the_state_of_gossip_is_a_warning() -> None:
-    findings = judge(HealthInputs(name=NODE, gossip_state_fault="it is damaged"))
-    assert identify(findings) == [("state-file", "gossip.state", "warning")]
+    (finding,) = judge(HealthInputs(name=NODE, gossip_state_fault="it is damaged"))
+    assert (finding.key, finding.level) == ("state-file:gossip.state", WARNING)
 
 
 def test_a_state_file_that_cannot_be_written_is_a_part_of_a_failing_disk() -> None:
