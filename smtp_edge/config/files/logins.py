@@ -14,8 +14,10 @@ from smtp_edge.config.files.shared_file import Sources, read_sources
 from smtp_edge.config.files.toml_file import ConfigurationError
 from smtp_edge.config.text_files import TextFileError
 
-ACCOUNT_KEYS = ("user", "client_id", "host", "url", "token_url", "imap", "provider", "protocol")
-"""The keys that say whose password a section has, and where it is sent."""
+OWNER_KEYS = ("user", "client_id", "domain")
+"""The keys that say whose password a section has."""
+SERVER_KEYS = ("host", "port", "mx_lookup", "socket", "url", "token_url", "imap", "provider", "protocol")
+"""The keys that say where the password is sent."""
 
 
 class Account:
@@ -73,4 +75,4 @@ def _list_sections(raw: Mapping[str, Any], kind: str) -> list[Mapping[str, Any]]
 
 
 def _pick(section: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: section[key] for key in ACCOUNT_KEYS if key in section}
+    return {key: section[key] for key in (*OWNER_KEYS, *SERVER_KEYS) if key in section}

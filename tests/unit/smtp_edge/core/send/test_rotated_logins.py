@@ -54,6 +54,8 @@ async def test_a_user_from_a_file_changes_with_its_password(files: CredentialFil
     [
         ('user = "${PROVIDER_USER}"', 'user = "robert"', "first"),
         ("out.test", "other.test", "first"),
+        ("[[oauth]]", "port = 2587\n[[oauth]]", "first"),
+        ("[[oauth]]", "mx_lookup = true\n[[oauth]]", "first"),
         ("[[oauth]]", "cost = 5\n[[oauth]]", "second"),
         ("[[oauth]]", "[[damaged", "first"),
         (NODE, "", "first"),
