@@ -321,3 +321,25 @@ def test_settings_that_mean_nothing_are_named(tmp_path: object) -> None:
     ):
         with pytest.raises(SinkError, match=reason):
             load_sinks([parse_section(SinkSettings, {"use": "disclaimer", "with": given_})])
+
+
+@pytest.mark.parametrize(
+    "mail",
+    [
+        build(),
+        build(html=True, attached=True, cte="base64"),
+        single("Content-Type: text/html; charset=us-ascii\r\n", b"<body>hello</body>\r\n"),
+        single("Content-Type: text/html; charset=utf-8\r\n", b"hello\r\n"),
+        single("Content-Type: text/plain; format=flowed\r\n", b"hello\r\n"),
+    ],
+    ids=["plain", "alternatives", "references", "fragment", "flowed"],
+)
+async def test_mail_that_is_sent_again_has_one_footer(mail: bytes) -> None:
+    once = (await send(mail)).content
+    assert once != mail
+    assert (await send(once)).content == once
+
+
+async def test_a_reply_that_quotes_the_footer_gets_its_own() -> None:
+    reply = single("", b"Hello\r\n\r\nExample Ltd\r\n\r\nThanks\r\n\r\n> Example Ltd\r\n")
+    assert (await send(reply, ASCII)).content == reply + b"\r\nExample Ltd\r\n"
