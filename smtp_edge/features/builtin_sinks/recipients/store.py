@@ -8,6 +8,7 @@ import aiosmtplib
 import structlog
 
 from smtp_edge.base.replies.parsing import build_reply
+from smtp_edge.base.runtime.tls_context import create_unverified_context
 from smtp_edge.config.values.endpoints import Endpoint
 from smtp_edge.sinks.api import NodeServices, OutsideServer, ServerOut
 
@@ -33,7 +34,17 @@ class Answer(enum.Enum):
     LATER = enum.auto()
     """The store was silent, or has replied 4yz."""
     REFUSED = enum.auto()
-    """The store has replied 5yz to the question itself, as one does that demands STARTTLS."""
+    """The store has replied 5yz to the question itself."""
+
+
+class QuestionRefused(Exception):
+    """The mail store has given a negative reply that is not about the address."""
+
+    def __init__(self, step: str, code: int, text: str) -> None:
+        super().__init__(step, code, text)
+        self.step = step
+        self.code = code
+        self.text = text
 
 
 class AnswerCache:
@@ -89,11 +100,14 @@ class MailStore:
         server = aiosmtplib.SMTP(hostname=self._endpoint.host, port=self._endpoint.port, timeout=None, start_tls=False)
         try:
             await server.connect()
-            for words in ((self._hello, self.node.hostname.encode()), (b"MAIL", b"FROM:<>")):
-                response = await server.execute_command(*words)
-                if response.code != 250:
-                    return self._note_refusal(words[0].decode(), response.code, response.message)
-            return await self._judge(server, address) if address else Answer.LATER
+            try:
+                return await self._put_question(server, address)
+            except QuestionRefused as refusal:
+                if refusal.code < 500 or not await _start_tls(server):
+                    raise
+            return await self._put_question(server, address)
+        except QuestionRefused as refusal:
+            return self._note_refusal(refusal.step, refusal.code, refusal.text)
         except aiosmtplib.SMTPConnectResponseError as error:
             if error.code < 500:
                 raise
@@ -103,8 +117,19 @@ class MailStore:
                 cast(asyncio.Transport, server.transport).write(b"QUIT\r\n")
             server.close()
 
+    async def _put_question(self, server: aiosmtplib.SMTP, address: str) -> Answer:
+        """Send EHLO or LHLO, MAIL, and RCPT if there is an address. Raises QuestionRefused."""
+        response = await server.execute_command(self._hello, self.node.hostname.encode())
+        if response.code != 250:
+            raise QuestionRefused(self._hello.decode(), response.code, response.message)
+        server.last_ehlo_response = response
+        response = await server.execute_command(b"MAIL", b"FROM:<>")
+        if response.code != 250:
+            raise QuestionRefused("MAIL", response.code, response.message)
+        return await self._judge(server, address) if address else Answer.LATER
+
     async def _judge(self, server: aiosmtplib.SMTP, address: str) -> Answer:
-        """Send RCPT, and interpret the reply."""
+        """Send RCPT, and interpret the reply. Raises QuestionRefused."""
         response = await server.execute_command(b"RCPT", f"TO:<{address}>".encode())
         code = response.code
         if code < 300:
@@ -122,7 +147,9 @@ class MailStore:
         else:
             is_bare = about == "unknown" and not reply.status and code in (550, 551, 553)
             is_unknown = about == "recipient" or is_bare
-        return Answer.UNKNOWN if is_unknown else self._note_refusal("RCPT", code, reply.status)
+        if not is_unknown:
+            raise QuestionRefused("RCPT", code, reply.status)
+        return Answer.UNKNOWN
 
     def _note_refusal(self, step: str, code: int, text: str) -> Answer:
         """Record a negative reply that is not about the address, and return the answer that it stands for."""
@@ -130,3 +157,18 @@ class MailStore:
         effect = "accepts every recipient" if is_permanent else "cannot check recipients"
         self.fault = f"{effect}, because {self.server.name} answers {step} with {code} {text}"
         return Answer.REFUSED if is_permanent else Answer.LATER
+
+
+async def _start_tls(server: aiosmtplib.SMTP) -> bool:
+    """Begin the session anew over TLS, which the store may demand. Return False if it offers none, or TLS fails.
+
+    Any certificate will do, because the same question is also asked in the clear.
+    """
+    if not server.supports_extension("starttls"):
+        return False
+    try:
+        await server.execute_command(b"RSET")
+        await server.starttls(tls_context=create_unverified_context())
+    except OSError, aiosmtplib.SMTPException:
+        return False
+    return True

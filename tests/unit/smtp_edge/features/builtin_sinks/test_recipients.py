@@ -1,13 +1,17 @@
 """Unknown recipients are refused at RCPT, by a file or by the mail store."""
 
+import asyncio
+import ssl
 from pathlib import Path
 
 import pytest
 
+from smtp_edge.base.smtp.aiosmtpd_names import SMTP
 from smtp_edge.features.builtin_sinks.recipients.confirmed import CONFIRMED_S, ConfirmedAddresses
 from smtp_edge.features.builtin_sinks.recipients.sink import Recipients
 from smtp_edge.features.builtin_sinks.recipients.store import UNKNOWN_S, AnswerCache
 from smtp_edge.sinks.testing import ask, running
+from tests.support.servers.certificates import issue, server_context
 from tests.unit.smtp_edge.core.send.servers import Script, smtp_server
 from tests.waiting import until
 
@@ -151,3 +155,36 @@ def test_an_unknown_address_is_asked_again_soon() -> None:
     cache.add("bob@example.org", valid=False, now=0)
     assert cache.find("bob@example.org", UNKNOWN_S - 1) is False
     assert cache.find("bob@example.org", UNKNOWN_S) is None
+
+
+class OnlyAnn:
+    """The handler of a mail store with one user."""
+
+    async def handle_RCPT(self, server, session, envelope, address, options) -> str:
+        return "250 OK" if address == "ann@example.org" else "550 5.1.1 no such user"
+
+
+async def ask_store_with_tls(context: ssl.SSLContext) -> tuple[list[str], list[str]]:
+    """Return the codes for a known and an unknown user of a store that demands STARTTLS, and the sink's faults."""
+    sessions = []
+
+    def serve() -> SMTP:
+        sessions.append(SMTP(OnlyAnn(), hostname="store.test", tls_context=context, require_starttls=True))
+        return sessions[-1]
+
+    async with await asyncio.get_running_loop().create_server(serve, "127.0.0.1", 0) as server:
+        sink = Recipients(ask=f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        replies = [await reply_to(sink, f"{name}@example.org", stranger=True) for name in ("ann", "nobody")]
+        await until(lambda: all(session._handler_coroutine.done() for session in sessions))
+    return [reply[:3] for reply in replies], list(sink.list_faults())
+
+
+async def test_a_store_that_demands_starttls_is_asked_over_tls(tmp_path: Path) -> None:
+    context = server_context(issue("store.test").write(tmp_path / "store.pem"))
+    assert await ask_store_with_tls(context) == (["", "550"], [])
+
+
+async def test_a_store_whose_demanded_tls_fails_still_gets_its_mail() -> None:
+    codes, (fault,) = await ask_store_with_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))  # it has no certificate
+    assert codes == ["", ""]
+    assert "answers MAIL with 530" in fault
