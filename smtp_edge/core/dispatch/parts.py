@@ -6,18 +6,19 @@ and chooses its own hop. If the result says nothing about the part in particular
 next hop may take more recipients at once.
 
 The rest is stored with what the earlier parts have met: the hosts that have accepted the message, objected to it or
-hung, and a verdict.
+hung, a verdict, and what hang-ups have shown.
 """
 
 import math
 from collections import Counter
 from dataclasses import replace
-from itertools import compress, islice
+from itertools import compress
 
 from router.decision import HopKind, OutcomeKind
 from router.reading import ABOUT_A_LIMIT, Reading, Stage
 from router.refusals.objections import add_objection
 from router.waiting import WaitReason
+from smtp_edge.core.dispatch.hang_ups import confirm, list_offered
 from smtp_edge.core.dispatch.refusals import mark_reply, shorten
 from smtp_edge.core.dispatch.waiting_delivery import Attempt
 from smtp_edge.core.queue.classify import plan_split
@@ -32,10 +33,11 @@ TOO_LARGE_FOR_MAILBOX = "5.2.3"
 
 
 def choose_part(attempt: Attempt, count: int) -> None:
-    """Limit an attempt to `count` recipients. Those whose refusal is being withheld go to the rest."""
+    """Limit an attempt to `count` recipients. Those that are set aside or whose refusal is withheld go to the rest."""
     waiting = attempt.waiting
     recipients = waiting.claim.delivery.recipients
-    part = tuple(islice((item for item in recipients if item not in waiting.withheld), count))
+    due = [item for item in recipients if item not in waiting.withheld]
+    part = tuple(list_offered(waiting.claim.delivery.wait.hang_ups, attempt.hop.id, due)[:count])
     attempt.part = waiting.claim.narrow(part)
     attempt.rest = tuple((Counter(recipients) - Counter(part)).elements())
 
@@ -56,11 +58,11 @@ def move_left_out(attempt: Attempt) -> None:
 
 
 def holds_for_rest(attempt: Attempt) -> bool:
-    """Return True if an attempt has failed, and would have failed in the same way with other recipients."""
+    """Return True if an attempt has failed, and not for a reason that holds only for the recipients of its part."""
     result = attempt.result
     if result.kind in (OutcomeKind.ACCEPTED, OutcomeKind.IN_DOUBT) or result.held or result.unfit:
         return False
-    if _refuses_message(attempt):
+    if result.hang_up is not None or _refuses_message(attempt):
         return True
     if len(set(result.replies)) > 1:
         return False
@@ -135,6 +137,8 @@ def _build_record(attempt: Attempt) -> Wait:
     hop = attempt.hop
     wait = attempt.waiting.for_rest
     reading = _find_common_reading(result)
+    if result.kind is OutcomeKind.ACCEPTED:
+        wait = replace(wait, hang_ups=confirm(wait.hang_ups))
     if result.kind is OutcomeKind.ACCEPTED and hop.kind is HopKind.SMART_HOST:
         if _has_verdict(wait):
             wait = replace(wait.renew(WaitReason.NONE, ""), refusal=None)

@@ -10,15 +10,16 @@ next MX host of the domain is tried, and a peer is considered full.
 """
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 import msgspec
 
 from router.decision import HopKind, OutcomeKind
 from router.reading import Stage
 from smtp_edge.base.smtp.peer_extension import parse_credit
-from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, HangUp
 from smtp_edge.core.send.connection.connector import SmtpConnection
-from smtp_edge.core.send.connection.reply_stream import Withheld
+from smtp_edge.core.send.connection.reply_stream import ConnectionLost, Withheld
 from smtp_edge.core.send.silence import Departure
 from smtp_edge.core.send.transaction.parameters import NO_UTF8, find_unfit
 from smtp_edge.envelope import Recipient
@@ -116,8 +117,10 @@ def build_result(
     replies: tuple[Reply | None, ...] = (reply,) * len(job.envelope.recipients)
     left_out: tuple[int, ...] = ()
     is_one_reply_for_all = accepted and progress.all_accepted and progress.chosen is None and not lmtp
+    hang_up = _describe_hang_up(connection, progress) if reply.code == 421 else None
     if not is_one_reply_for_all:
-        replies, left_out = _spread(job, progress, _answers(progress, reply))
+        answers = [reply] * len(progress.recipients) if hang_up else _answers(progress, reply)
+        replies, left_out = _spread(job, progress, answers)
     return AttemptResult(
         kind=OutcomeKind.ACCEPTED if accepted else judge_refusal(connection.target.hop.kind, reply, progress.stage),
         replies=replies,
@@ -136,6 +139,7 @@ def build_result(
         stage=STAGES.get(progress.stage, Stage.DOT),
         after_dot=progress.final,
         own_trouble=not accepted and blames_itself(reply, progress.stage),
+        hang_up=hang_up,
     )
 
 
@@ -156,16 +160,32 @@ def build_broken(
         replies, left_out = _spread(job, progress, _final_answers(progress))
     elif progress.dot_sent:  # those who were left out are not in doubt
         _, left_out = _spread(job, progress, ())
+    is_hosts_doing = isinstance(error, ConnectionLost) and not progress.broken_off
+    cause = find_closing(progress.replies) or ("timeout" if timed_out else error)
     return AttemptResult(
         kind,
         replies,
-        reason=str(silence) if silence else f"{progress.stage}: {'timeout' if timed_out else error}",
+        reason=str(silence) if silence else f"{progress.stage}: {cause}",
         remote=connection.remote,
         tls=connection.tls,
         new_connection=not connection.used_count,
         left_out=left_out,
         delivered=connection.target.protocol == "lmtp",
         silence=silence,
+        hang_up=_describe_hang_up(connection, progress) if is_hosts_doing else None,
+    )
+
+
+def _describe_hang_up(connection: SmtpConnection, progress: TransactionProgress) -> HangUp | None:
+    """Return what an exit had said to the recipients when it ended the session, if that was before the mail data."""
+    if connection.target.hop.kind is HopKind.PEER or progress.stage not in ("RCPT", "DATA"):
+        return None
+    indexes = range(len(progress.recipients)) if progress.chosen is None else progress.chosen
+    answers = list(zip(indexes, takewhile(lambda reply: reply.code != 421, progress.replies), strict=False))
+    return HangUp(
+        accepted=tuple(index for index, reply in answers if reply.positive),
+        refused=tuple(index for index, reply in answers if not reply.positive),
+        unanswered=indexes[len(answers)] if len(answers) < len(indexes) else None,
     )
 
 
