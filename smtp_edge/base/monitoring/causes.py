@@ -655,8 +655,7 @@ class Cause(enum.StrEnum):
         text="""
             Mail waits although its route has a working host. `smtpmesh queue --class ROUTE` lists the mail, and
             `smtpmesh why QUEUE-ID` explains one message. [Refused mail](#mail-refused) has a finding of its own.
-
-            The note becomes a warning in these cases:
+            The note names mail that has failed ten times, whatever the cause. It becomes a warning in these cases:
 
             - Nothing explains the wait, and it has lasted for 40 seconds. After five minutes that is critical, unless
               the mail is for MX hosts.

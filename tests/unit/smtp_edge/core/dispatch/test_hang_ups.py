@@ -15,15 +15,20 @@ from pathlib import Path
 import pytest
 
 from router.decision import Hop
-from smtp_edge.config.settings import RouterSection
-from smtp_edge.core.dispatch import hang_ups, waiting_delivery
+from router.settings import RouterSettings
+from smtp_edge.base.monitoring.causes import Cause
+from smtp_edge.control.health import stuck_mail
+from smtp_edge.core.dispatch import fetch, hang_ups, waiting_delivery
 from smtp_edge.core.dispatch.schedule import retries, sweeper
+from smtp_edge.core.dispatch.settle import joint_bounces
 from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.wait import HangUpNote
 from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.node import node
 from tests.long_form import FULL
 from tests.support.parts.clients import build_client
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
+from tests.unit.smtp_edge.core.send.mx_lab import DOMAIN, TWO, lab
 from tests.waiting import until
 
 SENDER = "sue@example.org"
@@ -31,7 +36,7 @@ HOP = Hop.parse("host:h")
 CLOSING = "421 4.7.0 closing"
 TOO_MANY_ERRORS = "421 4.7.0 Error: too many errors"
 DROP = "drop"
-SHORT_PAUSES = RouterSection(refused_first_s=0.005, refused_max_s=0.005)
+SHORT_PAUSES = RouterSettings(refused_first_s=0.005, refused_max_s=0.005, trial_interval_s=0.005)
 PIPELINING = pytest.mark.parametrize("pipelining", [True, False], ids=["pipelined", "one by one"])
 
 
@@ -68,7 +73,7 @@ class Host:
         self.messages = 0
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
             writer.write(b"220 host.test\r\n")
             await self._talk(reader, writer)
             writer.write_eof()  # an orderly end, so that the client can read every reply
@@ -127,6 +132,9 @@ def haste(monkeypatch: pytest.MonkeyPatch, steady_monotonic: None) -> None:
     monkeypatch.setattr(waiting_delivery, "BACK_OFF_FIRST_S", 0.005)
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.005)
     monkeypatch.setattr(retries, "TURN_S", 0.005)
+    monkeypatch.setattr(joint_bounces, "PAUSE_FIRST_S", 0.005)
+    monkeypatch.setattr(fetch, "LOOKS_APART_S", 0.005)
+    monkeypatch.setattr(node, "build_router_settings", lambda *_: SHORT_PAUSES)
 
 
 @contextlib.asynccontextmanager
@@ -134,7 +142,7 @@ async def relay_to(folder: Path, host: Host) -> AsyncIterator[Bench]:
     """Run a node whose only smart host is `host`. Deferred mail waits until the test has it retried."""
     server = await asyncio.start_server(host.serve, "127.0.0.1", 0, limit=2**20)
     client = build_client()
-    bench = Bench(folder, Ordered(HOP.id), client=client, retry_first_s=600, router=SHORT_PAUSES)
+    bench = Bench(folder, Ordered(HOP.id), client=client, retry_first_s=600)
     bench.targets[HOP.id] = DeliveryTarget(HOP, *server.sockets[0].getsockname())
     try:
         async with bench:
@@ -205,6 +213,19 @@ async def test_dead_addresses_do_not_stop_the_others(tmp_path, pipelining, patte
     host = Host(after_errors(limit), pipelining)
     await play(tmp_path, host, pattern)
     assert (host.messages, host.envelopes) == (1, envelopes)
+
+
+@PIPELINING
+async def test_an_mx_host_is_treated_alike_although_the_next_one_is_down(tmp_path, pipelining):
+    host = Host(after_errors(3), pipelining)
+    server = await asyncio.start_server(host.serve, "127.0.0.1", 0)
+    with contextlib.closing(server):
+        async with lab(dict(TWO), server.sockets[0].getsockname()[1]) as exchangers:
+            bench = Bench(tmp_path, Ordered(f"mx:{DOMAIN}"), client=exchangers.client, retry_first_s=600)
+            bench.targets[f"mx:{DOMAIN}"] = exchangers.target()
+            async with bench:
+                await send(bench, host, "d" * 7 + "g" * 5)
+    assert host.messages == 1
 
 
 @PIPELINING
@@ -284,6 +305,27 @@ async def test_the_search_for_the_dead_addresses_goes_on_after_a_deferral(tmp_pa
         await until(lambda: host.copies)
 
 
+@pytest.mark.parametrize("last", [DROP, "452 4.2.2 mailbox full"])
+async def test_health_names_mail_that_keeps_failing(tmp_path, monkeypatch, last):
+    monkeypatch.setattr(stuck_mail, "CHECK_S", 0.005)
+    monkeypatch.setattr(stuck_mail, "REPEATS_MIN", 2)
+
+    def list_texts() -> list[str]:
+        return [problem.text for problem in bench.problems.current() if problem.cause == Cause.MAIL_WAITS]
+
+    host = Host(lambda session: last if session.verb == "RCPT" else "")
+    async with relay_to(tmp_path, host) as bench:
+        await bench.acceptor.accept(message(*name_people("p"), sender=SENDER))
+        await wait_deferred(bench)
+        assert not list_texts()
+        await retry(bench)
+        await until(list_texts)
+        assert list_texts()[0].startswith("1 failed 2 times or more, such as Q00000000001: ")
+        host.ends = lambda _session: ""
+        await retry(bench)
+        await until(lambda: not list_texts())
+
+
 @pytest.mark.parametrize(
     ("age_s", "idle_s", "is_believed"), [(44, 1, False), (45, 1, True), (3599, 3600, False), (3600, 9999, True)]
 )
@@ -303,7 +345,7 @@ def test_another_hop_gets_the_whole_envelope():
 
 ENDINGS = {"once": (once_at, 1), "rcpt": (at_rcpt, 2), "refusal": (at_refusal, 2), "step": (at_step, 4)}
 """How a host ends sessions, each with the least count at which it can still take a message and refuse an address."""
-SIZES = (1, 2, 3, 5, 8, 21, 50, 120) if FULL else (1, 2, 5)
+SIZES = (1, 2, 3, 5, 8, 21, 50, 120) if FULL else (4,)
 
 
 def list_patterns(size: int) -> list[str]:
@@ -317,7 +359,9 @@ def list_patterns(size: int) -> list[str]:
 @PIPELINING
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("size", SIZES)
-async def test_each_recipient_has_its_fate_wherever_the_session_ends(tmp_path, record_property, size, ending, pipelining):
+async def test_each_recipient_has_its_fate_wherever_the_session_ends(
+    tmp_path, record_property, size, ending, pipelining
+):
     build, least = ENDINGS[ending]
     most = Counter[str]()
     host = Host(lambda _session: "", pipelining)
@@ -325,11 +369,12 @@ async def test_each_recipient_has_its_fate_wherever_the_session_ends(tmp_path, r
         for number, pattern in enumerate(list_patterns(size)):
             steps = pattern.count("d") if ending == "refusal" else size + 2
             for count in range(least, steps + 1):
-                print(f"{pattern} {ending} {count}")  # noqa: T201  (shown after a failure)
+                print(f"{pattern} {ending} {count}")
                 host.begin_anew(build(count, CLOSING if (count + number) % 2 else DROP))
                 bench.context.client.forget(HOP)
                 await send(bench, host, pattern)
                 most |= Counter(envelopes=host.envelopes, messages=host.messages)
                 assert host.messages == 1 or ending in ("rcpt", "step")
     record_property("most", dict(most))
-    assert most["envelopes"] <= 2 * size + 6
+    # Each part may be tried on a used session first, and each dead address may end a session before that.
+    assert most["envelopes"] <= 3 * size + 6

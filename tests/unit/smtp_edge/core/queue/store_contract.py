@@ -133,6 +133,17 @@ class StoreContract:
         ((stuck, _, count, example),) = await store.count_stuck()
         assert (stuck, count, example.wait) == (Stuck.SINK_FAILED, 2, failed)
 
+    async def test_mail_with_many_attempts_is_counted_apart_from_that_for_mx_hosts(self, store: DatabaseStore) -> None:
+        *tried, untried = (await store.put(build_new("a", "b", "mx:dead.test", "c"))).claims
+        await store.settle([build_deferral(claim, 9) for claim in tried])
+        await store.settle([build_deferral(untried, 9, attempted=False)])
+        counts = await store.count_repeated(1)
+        assert sorted((mail.total, mail.example.class_id.startswith("mx:")) for mail in counts) == [
+            (1, True),
+            (2, False),
+        ]
+        assert not await store.count_repeated(2)
+
     async def test_refused_mail_is_told_from_the_other_mail_of_its_class(self, store: DatabaseStore) -> None:
         first, second = (await store.put(build_new("a", "b"))).claims
         refused = Wait(WaitReason.EXITS_REFUSE, "550 no")
