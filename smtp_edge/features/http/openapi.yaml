@@ -50,7 +50,7 @@ paths:
         "409": {$ref: "#/components/responses/Problem", description: A request with this key is under way.}
         "413": {$ref: "#/components/responses/Problem", description: The message is too large or has too many recipients.}
         "415": {$ref: "#/components/responses/Problem", description: The body has another media type or is compressed.}
-        "422": {$ref: "#/components/responses/Problem", description: An earlier request with this key was accepted and this one differs or exceeds a limit.}
+        "422": {$ref: "#/components/responses/Problem", description: The message exceeds a whole limit of its sender. Or an earlier request with this key was accepted and this one differs or exceeds a limit.}
         "503": {$ref: "#/components/responses/Problem", description: A temporary refusal. Repeat the request after Retry-After.}
 components:
   securitySchemes:

@@ -11,6 +11,7 @@ RETRY_AFTER_S = {HTTPStatus.CONFLICT: 1, HTTPStatus.SERVICE_UNAVAILABLE: 30}
 SYNTAX_CODES = (500, 501, 555)
 LOGIN_CODES = (530, 535)
 TOO_LARGE_STATUS = "5.3.4"
+TOO_MANY_RECIPIENTS_STATUS = "5.5.3"
 
 
 class Problem(Exception):
@@ -41,6 +42,8 @@ def choose_status(reply: Reply) -> int:
         return 503
     if reply.status == TOO_LARGE_STATUS:
         return 413
+    if reply.status == TOO_MANY_RECIPIENTS_STATUS:
+        return 422
     if reply.code in LOGIN_CODES:
         return 401
     return 400 if reply.code in SYNTAX_CODES else 403

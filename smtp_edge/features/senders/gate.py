@@ -226,6 +226,8 @@ class Gate:
                 ticket.holds += (Hold(Holder.LIMIT, f"{rule.section.by}:{key}"),)
                 return None
             action = "defer"
+        elif (too_small := next((rule for rule, demand in wanted if demand.cost > demand.count_max), None)) is not None:
+            return _refuse_size(too_small)
         return self._refuse(rule, key, action)
 
     def _find_above(self, wanted: Sequence[tuple[Rule, Demand]]) -> tuple[Rule, Demand] | None:
@@ -238,6 +240,12 @@ class Gate:
         self._on_above(f"{rule.section.by}:{key}", rule.limit, action)
         text = f"the sending limit of {rule.limit} for this {rule.section.by} is reached"
         return Reply(550, text, "5.7.1") if action == "refuse" else Reply(450, f"{text}, try again later", "4.7.1")
+
+
+def _refuse_size(rule: Rule) -> Reply:
+    """Return the refusal of a message that no waiting would let pass. Its sender has not reached the limit by that."""
+    text = f"the message has more recipients than the sending limit of {rule.limit} for this {rule.section.by}"
+    return Reply(550, text, "5.5.3")
 
 
 def _rank_action(exceeded: tuple[Rule, Demand]) -> int:

@@ -29,6 +29,10 @@ with = { client = ["reject"], data = ["reject"] }
 use = "header_checks"
 rule = "listener=sendmail"
 with = { tables = ["regexp:{ {/^Subject: refuse/ REJECT not this}, {/^Subject: later/ REJECT 4.7.1 not now} }"] }
+[[sender_limit]]
+by = "sender"
+only = ["bulk@demo.test"]
+limits = ["1 recipients/hour"]
 """
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as other users")
 CRON = """
@@ -100,6 +104,12 @@ def test_a_refusal_becomes_a_bounce(machine: Machine, header: bytes, reason: byt
     assert machine.call("sendmail", "-fsue@demo.test", "ann@demo.test", given=header).returncode == 0
     bounce = machine.wait_for(reason)
     assert (bounce.sender, bounce.recipients) == ("", ["sue@demo.test"])
+
+
+def test_a_message_above_a_whole_limit_is_bounced(machine: Machine) -> None:
+    machine.call("sendmail", "-fbulk@demo.test", "ann@demo.test", "bob@demo.test", given=b"Subject: bulk\n")
+    bounce = machine.wait_for(b"5.5.3")
+    assert (bounce.sender, bounce.recipients) == ("", ["bulk@demo.test"])
 
 
 def test_one_refused_recipient_is_bounced(machine: Machine) -> None:
