@@ -5,8 +5,9 @@ Addresses are recognised by their `@`, wherever they stand, because replies and 
 
 import re
 
-import structlog
 from structlog.typing import EventDict
+
+from smtp_edge.base.monitoring.log_formats import add_traceback
 
 HIDDEN = "***@"
 _WORD = r"""[^\s<>()\[\],;@]"""
@@ -19,9 +20,9 @@ _KEPT_KEYS = frozenset({"event", "message_id"})
 """A Message-ID has an `@` too, but it is no address, and operators search for it."""
 
 
-def hide_local_parts(logger: object, method: str, event: EventDict) -> EventDict:
+def hide_local_parts(_logger: object, _method: str, event: EventDict) -> EventDict:
     """Return a log event with `***` in place of each local part. This is a processor of structlog."""
-    event = structlog.processors.format_exc_info(logger, method, event)
+    add_traceback(event)
     if event.get("event") in _UNCHECKED_EVENTS:
         for key in ("sender", "recipient"):
             if text := event.get(key):

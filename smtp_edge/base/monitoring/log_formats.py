@@ -31,6 +31,15 @@ class Record(msgspec.Struct, frozen=True):
     event: ClassVar[str]
 
 
+def add_traceback(event: EventDict) -> None:
+    """Replace the `exc_info` of an event by its traceback. If that fails, say so: the caller is handling an error."""
+    try:
+        structlog.processors.format_exc_info(None, "error", event)
+    except Exception as error:
+        event.pop("exc_info", None)
+        event["exception"] = f"the traceback cannot be written: {type(error).__name__}"
+
+
 class LineFormat(ABC):
     """The base class of log formats, which turn a structlog event into a line that includes the node's name.
 
@@ -43,7 +52,7 @@ class LineFormat(ABC):
 
     def __call__(self, _logger: object, level: str, event: EventDict) -> str:
         if "exc_info" in event:
-            structlog.processors.format_exc_info(None, level, event)
+            add_traceback(event)
         for key in _FOREIGN_KEYS.intersection(event):
             if isinstance(event[key], str):
                 event[key] = tidy_error_text(event[key])

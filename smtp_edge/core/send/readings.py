@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from router.decision import MX, PEER
+from router.decision import ACCEPTED, MX, PEER
 from router.reading import ABOUT_THE_MESSAGE, Reading, Stage
 from smtp_edge.base.replies.reader import ReplyContext
-from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget
+from smtp_edge.core.send.attempt import AttemptResult, DeliveryJob, DeliveryTarget, FaultAfterAcceptance
 from smtp_edge.reply import Reply
 
 
@@ -14,8 +14,17 @@ def add_readings(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob
     """Return `result` with `reading` and `readings` set, if a smart host or MX host gave a negative reply in it.
 
     The replies of other nodes, of sinks and of this node itself are not read. A result that has its readings already
-    is returned unchanged.
+    is returned unchanged. Raises FaultAfterAcceptance for any error if some recipients were accepted.
     """
+    try:
+        return _read_replies(result, target, job)
+    except Exception as error:
+        if result.kind is ACCEPTED:
+            raise FaultAfterAcceptance(error, result) from error
+        raise
+
+
+def _read_replies(result: AttemptResult, target: DeliveryTarget, job: DeliveryJob) -> AttemptResult:
     last = result.reply
     stage = result.stage or (None if result.replies else Stage.CONNECT)
     is_from_exit = not (result.own_reply or target.sink or target.hop.kind is PEER)

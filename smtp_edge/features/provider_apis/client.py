@@ -156,14 +156,15 @@ class ApiClient(Transport):
         except (TokenFault, NoResponse) as error:
             return _describe_failure(error)
         answer = results.read_answer(api, response, job.data.header)
+        if answer.meaning is Meaning.ACCEPTED:  # nothing that could fail may come before this is recorded
+            return replace(results.build_accepted(answer, len(mail.recipients)), latency_s=took_s)
         if answer.meaning is Meaning.LOGIN_REFUSED and target.oauth is not None and not refused_token:
             return await self._send_mail(target, job, mail, credentials.secret)
         description = results.describe(response, answer, credentials)
-        own_words = remove_echo(description, job.data.header) if answer.meaning is not Meaning.ACCEPTED else ""
+        own_words = remove_echo(description, job.data.header)
         wait_s = results.find_wait_s(response, own_words, datetime.now(UTC))
         context = build_context(target, job)
-        result = results.build_result(answer, description, wait_s, mail.recipients, job.reader, context)
-        return replace(result, latency_s=took_s if result.kind is ACCEPTED else 0.0)
+        return results.build_result(answer, description, wait_s, mail.recipients, job.reader, context)
 
     async def probe(self, target: DeliveryTarget, job: DeliveryJob | None = None) -> AttemptResult:
         """Check that an exit has credentials, and that its service responds. Read the account if the API allows it.

@@ -114,6 +114,12 @@ def read_answer(api: Api, response: Response, header: bytes) -> Answer:
     return replace(answer, meaning=next(meanings, answer.meaning))
 
 
+def build_accepted(answer: Answer, count: int) -> AttemptResult:
+    """Build the result of a request that was accepted for so many recipients."""
+    reply = Reply(250, QUEUED_AS + _clean(answer.message_id) if answer.message_id else "Ok", "2.0.0")
+    return AttemptResult(ACCEPTED, (reply,) * count, reply)
+
+
 def build_result(
     answer: Answer,
     description: str,
@@ -126,8 +132,7 @@ def build_result(
     meaning = _refine_meaning(answer, wait_s, recipients)
     count = len(recipients)
     if meaning is Meaning.ACCEPTED:
-        reply = Reply(250, QUEUED_AS + _clean(answer.message_id) if answer.message_id else "Ok", "2.0.0")
-        return AttemptResult(ACCEPTED, (reply,) * count, reply)
+        return build_accepted(answer, count)
     if meaning in OBSTACLES:
         code, status = OBSTACLES[meaning]
         return build_unable(Reply(code, description, status), count)

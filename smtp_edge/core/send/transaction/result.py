@@ -10,7 +10,7 @@ next MX host of the domain is tried, and a peer is considered full.
 """
 
 from collections.abc import Sequence
-from itertools import takewhile
+from itertools import repeat, takewhile
 
 import msgspec
 
@@ -141,6 +141,16 @@ def build_result(
         own_trouble=not accepted and blames_itself(reply, progress.stage),
         hang_up=hang_up,
     )
+
+
+def find_acceptance(job: DeliveryJob, progress: TransactionProgress, reply: Reply | None) -> AttemptResult | None:
+    """Return a result that says only who has got the message, or None if nobody has. Use it if the others fail."""
+    replies: list[Reply | None] = [None] * len(job.envelope.recipients)
+    finals = iter(progress.finals) if progress.finals else repeat(reply if progress.final else None)
+    for index, rcpt in zip(progress.chosen or range(len(replies)), progress.replies, strict=False):
+        replies[index] = next(finals, None) if rcpt.positive else None
+    is_accepted = any(final is not None and final.positive for final in replies)
+    return AttemptResult(OutcomeKind.ACCEPTED, tuple(replies), reply) if is_accepted else None
 
 
 def build_broken(

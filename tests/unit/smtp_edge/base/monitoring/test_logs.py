@@ -320,3 +320,12 @@ def test_local_parts_can_be_hidden_in_every_kind_of_line(monkeypatch: pytest.Mon
     assert "ann" not in text
     assert [f"***@{letter}.example" in text for letter in "abcdef"] == [True] * 6
     assert "<1@app.example>" in text
+
+
+def test_an_error_is_logged_although_its_traceback_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_arguments: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(structlog.processors, "format_exc_info", fail)
+    line = TextFormat("mx1")(None, "error", {"event": "dispatcher.bug", "exc_info": ValueError()})
+    assert line.endswith("node=mx1\n| the traceback cannot be written: OSError")

@@ -61,7 +61,8 @@ async def test_an_exception_of_our_own_code_is_passed_on_and_the_next_message_go
                 patch.setattr(dialogue if where == "build_mail" else driver, where, fail)
             client.send(target(server), replace(job(), is_own=fail) if where == "is_own" else job(), results.put_nowait)
             assert results.empty()
-            assert isinstance(await results.get(), ZeroDivisionError)
+            error = await results.get()
+            assert isinstance(error.error if where == "build_result" else error, ZeroDivisionError)
         assert (await send_and_wait(client, target(server), job())).kind is OutcomeKind.ACCEPTED
         assert len(server.seen.bodies) == 1 + pooled + (where == "build_result")
     assert results.empty()
