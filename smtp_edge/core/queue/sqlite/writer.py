@@ -115,8 +115,8 @@ class SQLiteWriter(GroupCommitWriter):
         The other changes get the space of the log, and then the reserve. If that is not enough, they are tried one by
         one.
         """
-        urgent = [job for job in batch if not job.change.adds_mail]
-        results = [JobResult(job, error=fault.error) for job in batch if job.change.adds_mail]
+        urgent = [job for job in batch if _is_worth_the_reserve(job.change)]
+        results = [JobResult(job, error=fault.error) for job in batch if not _is_worth_the_reserve(job.change)]
         if not urgent:
             return results
         has_emptied_log = self._wal.has_changes and self._empty_log()
@@ -227,7 +227,8 @@ class SQLiteWriter(GroupCommitWriter):
             self._test_disk()
             self._wal.try_commit()
         except Exception as error:
-            self._reserve.release()
+            if fault.kind is not StoreFaultKind.FULL:  # a full disk gets the reserve when a commit needs it
+                self._reserve.release()
             self.note_error(error)
         else:
             # Event queue.trouble_over: The queue can be written again.
@@ -249,6 +250,11 @@ class SQLiteWriter(GroupCommitWriter):
             self._remove_file(name)
         self._doubtful_files.clear()
         return True
+
+
+def _is_worth_the_reserve(change: Change[Any]) -> bool:
+    """Return False for new mail and for a probe. A reserve that is freed early goes to whatever fills the disk."""
+    return not (change.adds_mail or isinstance(change, Probe))
 
 
 def _is_gone(path: Path, opened: os.stat_result) -> bool:

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import errno
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +21,7 @@ from smtp_edge.daemon.waiting import wait_for_start
 from smtp_edge.envelope import MailData
 from tests.unit.smtp_edge.core.queue.builders import AT, HEADER, build_end, build_new
 from tests.unit.smtp_edge.core.queue.sqlite.stores import build_store, eventually_put
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -174,4 +177,27 @@ async def test_a_backlog_leaves_although_the_log_holds_more_than_the_reserve(
     for each in stored:
         await store.settle([build_end(claim) for claim in each.claims])
     assert not any(store.backlog_counts().values())
+    await store.close()
+
+
+async def test_an_idle_queue_keeps_its_reserve_while_the_disk_is_full(
+    small_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tests_count = 0
+
+    def find_no_space(_directory: Path) -> None:
+        nonlocal tests_count
+        tests_count += 1
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(writer_module, "TRIAL_S", 0.01)
+    monkeypatch.setattr("smtp_edge.core.queue.sqlite.store.try_disk", find_no_space)
+    store = build_store(small_disk / "queue")
+    await store.open()
+    with (small_disk / "queue" / writer_module.RESERVE).open("rb") as reserve:
+        fill_disk(small_disk / "ballast")
+        with pytest.raises(StoreFull):
+            await store._commit(writer_module.Probe())
+        await until(lambda: tests_count >= 2)
+        assert os.fstat(reserve.fileno()).st_nlink == 1
     await store.close()
