@@ -194,10 +194,12 @@ async def test_an_idle_queue_keeps_its_reserve_while_the_disk_is_full(
     monkeypatch.setattr("smtp_edge.core.queue.sqlite.store.try_disk", find_no_space)
     store = build_store(small_disk / "queue")
     await store.open()
-    with (small_disk / "queue" / writer_module.RESERVE).open("rb") as reserve:
-        fill_disk(small_disk / "ballast")
-        with pytest.raises(StoreFull):
-            await store._commit(writer_module.Probe())
-        await until(lambda: tests_count >= 2)
-        assert os.fstat(reserve.fileno()).st_nlink == 1
-    await store.close()
+    try:
+        with (small_disk / "queue" / writer_module.RESERVE).open("rb") as reserve:
+            fill_disk(small_disk / "ballast")
+            with pytest.raises(StoreFull):
+                await store._commit(writer_module.Probe())
+            await until(lambda: tests_count >= 2)
+            assert os.fstat(reserve.fileno()).st_nlink == 1
+    finally:
+        await store.close()
