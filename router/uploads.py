@@ -33,14 +33,6 @@ def count_ahead(size_bytes: int, bytes_by_class: Sequence[int]) -> int:
     return sum(bytes_by_class[: classify_size(size_bytes) + 1])
 
 
-def format_bit_rate(bytes_per_s: float) -> str:
-    """Format bytes a second as lines are sold: `640 kbit/s`, `2.0 Mbit/s`, `120 Mbit/s`."""
-    megabits = bytes_per_s * 8 / 1e6
-    if megabits < 1:
-        return f"{megabits * 1000:.0f} kbit/s"
-    return f"{megabits:.1f} Mbit/s" if megabits < 10 else f"{megabits:.0f} Mbit/s"
-
-
 def classify_size(size_bytes: float) -> int:
     """Return the size class of a message, from 0 for the smallest."""
     return bisect_right(SIZE_CLASS_BOUNDS, size_bytes)

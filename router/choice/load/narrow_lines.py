@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 
+from router.bit_rate import format_bit_rate
 from router.choice.load.backlog import Backlogs
 from router.choice.load.traffic import PeerCredit, Traffic
 from router.choice.views.class_view import ClassView
@@ -28,7 +29,6 @@ from router.uploads import (
     SIZE_CLASS_COUNT,
     LineLoad,
     classify_size,
-    format_bit_rate,
     is_upload,
     join_loads,
     sum_by_class,
