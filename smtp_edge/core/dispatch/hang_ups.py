@@ -8,7 +8,7 @@ recipients, or at one address. So the delivery remembers what such a session has
     after refusing only set-aside recipients     has as many recipients as were answered
     without a refusal, for the first time        is the same, because that may have been chance
     without a refusal, again                     sets aside the recipient at which it has ended
-    again after as many, at another recipient    has that many recipients
+    again after as many, at another recipient    has that many recipients; if they are few, only after a while
 
 Such a session bounces nothing. Recipients that are set aside are offered after all others, in transactions of their
 own. But a host that has lost its user database refuses everybody, and would not hang up on small envelopes. So the
@@ -35,6 +35,10 @@ QUICK_RETRIES_MAX = 100
 
 A host that hangs up at the first refusal needs a session for each dead address. With more, it gets a longer burst.
 """
+SMALL_PART_COUNT = 10
+"""Parts with fewer recipients multiply a message's transactions, each of which a provider counts against its quota."""
+SMALL_PARTS_AFTER_S = BURST_WAIT_S
+"""How long a host must end sessions after so few recipients before it gets such parts. A restart is over sooner."""
 ABOUT_THIS_CLIENT = ABOUT_A_LIMIT | {About.ACCOUNT, About.ADDRESS}
 """A host that hangs up for such a reason would not take another envelope now."""
 
@@ -56,16 +60,21 @@ def list_offered(note: HangUpNote | None, hop_id: str, recipients: Sequence[Reci
     return offered[: note.recipients_max or None]
 
 
-def is_believed(note: HangUpNote, at: datetime, idle_s: float) -> bool:
+def is_believed(note: HangUpNote, at: datetime) -> bool:
     """Return True if a host's refusal of a shortened envelope may bounce its recipients.
 
-    `idle_s` is the time since the host last accepted any mail. Other mail proves less than this message does, because
-    it may be for another domain, so it counts only after the time that a short outage takes.
+    Other mail that the host accepts proves nothing, because it may be for a domain with another user database.
     """
-    if note.is_confirmed:
-        return True
-    age_s = (at - (note.refused_at or at)).total_seconds()
-    return age_s >= (BURST_WAIT_S if idle_s < age_s else SOFT_BOUNCE_S)
+    return note.is_confirmed or (at - (note.refused_at or at)).total_seconds() >= SOFT_BOUNCE_S
+
+
+def is_singled_out(attempt: Attempt) -> bool:
+    """Return True if a session has ended at a set-aside address, after the host has accepted the other recipients."""
+    hang_up = attempt.result.hang_up
+    note = attempt.waiting.claim.delivery.wait.hang_ups
+    if hang_up is None or hang_up.unanswered is None or note is None or attempt.hop.id not in note.hop_ids:
+        return False
+    return note.is_confirmed and attempt.part.delivery.recipients[hang_up.unanswered].address in note.set_aside
 
 
 def confirm(note: HangUpNote | None) -> HangUpNote | None:
@@ -73,7 +82,7 @@ def confirm(note: HangUpNote | None) -> HangUpNote | None:
     return note and replace(note, is_confirmed=True, refused_at=None, accepted_count=None, ended_at="")
 
 
-def heed_hang_up(attempt: Attempt, at: datetime, idle_s: float) -> None:
+def heed_hang_up(attempt: Attempt, at: datetime) -> None:
     """Record in its delivery what a failed attempt has shown about the envelope, and correct its result.
 
     If a changed envelope follows at once, the attempt counts as CANCELLED: it costs no try, and no host is blamed.
@@ -83,7 +92,7 @@ def heed_hang_up(attempt: Attempt, at: datetime, idle_s: float) -> None:
     hop_id = attempt.hop.id
     addresses = {item.address for item in waiting.claim.delivery.recipients}
     note = waiting.claim.delivery.wait.hang_ups or HangUpNote()
-    believed = is_believed(note, at, idle_s)
+    believed = is_believed(note, at)
     hang_up = result.hang_up or (None if believed else _find_doubted_refusal(attempt, note))
     if hang_up is None or len(addresses) == 1:
         return
@@ -91,7 +100,7 @@ def heed_hang_up(attempt: Attempt, at: datetime, idle_s: float) -> None:
     part = [item.address for item in attempt.part.delivery.recipients]
     note, is_promising = _learn(note, part, hang_up, at)
     note = replace(note, set_aside=tuple(filter(addresses.__contains__, note.set_aside)))
-    if len(note.set_aside) == len(addresses) and not is_believed(note, at, idle_s):
+    if len(note.set_aside) == len(addresses) and not is_believed(note, at):
         note = replace(note, set_aside=())
         is_promising = False
     waiting.note_hang_ups(note)
@@ -124,7 +133,7 @@ def _learn(note: HangUpNote, part: Sequence[str], hang_up: HangUp, at: datetime)
     note = replace(note, set_aside=tuple(address for address in note.set_aside if address not in accepted))
     if not refused:
         ended_at = "" if hang_up.unanswered is None else part[hang_up.unanswered]
-        return _learn_position(note, len(hang_up.accepted), ended_at)
+        return _learn_position(note, len(hang_up.accepted), ended_at, at)
     if is_news:
         note = replace(note, is_confirmed=False, refused_at=note.refused_at or at)
     elif not accepted:
@@ -132,21 +141,24 @@ def _learn(note: HangUpNote, part: Sequence[str], hang_up: HangUp, at: datetime)
     return Change(_set_aside(note, refused), is_promising=True)
 
 
-def _learn_position(before: HangUpNote, count: int, ended_at: str) -> Change:
+def _learn_position(before: HangUpNote, count: int, ended_at: str, at: datetime) -> Change:
     """Learn from a session that has accepted `count` recipients, and has ended at this address, or else at DATA.
 
     A host that ends the session at the first recipient or at DATA may well do so for all mail.
     """
-    note = replace(before, accepted_count=count, ended_at=ended_at)
+    is_same_count = count == before.accepted_count
+    counted_at = before.counted_at if is_same_count and before.counted_at else at
+    note = replace(before, accepted_count=count, ended_at=ended_at, counted_at=counted_at)
     if before.accepted_count is None:
         return Change(note, is_promising=False)
-    is_same_count = count == before.accepted_count
+    may_split = count >= SMALL_PART_COUNT or (at - counted_at).total_seconds() >= SMALL_PARTS_AFTER_S
     if not ended_at:  # a host that counts commands has room for one recipient less
-        limit = count - 1 if is_same_count else 0
+        limit = count - 1 if is_same_count and may_split else 0
         return Change(replace(note, recipients_max=limit or note.recipients_max), is_promising=False)
     if count and is_same_count and ended_at != before.ended_at:
         set_aside = tuple(address for address in note.set_aside if address != before.ended_at)
-        return Change(replace(note, set_aside=set_aside, recipients_max=count), is_promising=True)
+        limit = count if may_split else note.recipients_max
+        return Change(replace(note, set_aside=set_aside, recipients_max=limit), is_promising=may_split)
     return Change(_set_aside(note, [ended_at]), is_promising=count > 0)
 
 

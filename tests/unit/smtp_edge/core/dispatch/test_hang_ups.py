@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from router.decision import Hop
+from router.decision import Hop, HopState
 from router.settings import RouterSettings
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.control.health import stuck_mail
@@ -130,6 +130,7 @@ class Host:
 @pytest.fixture(autouse=True)
 def haste(monkeypatch: pytest.MonkeyPatch, steady_monotonic: None) -> None:
     monkeypatch.setattr(waiting_delivery, "BACK_OFF_FIRST_S", 0.005)
+    monkeypatch.setattr(hang_ups, "SMALL_PARTS_AFTER_S", 0)
     monkeypatch.setattr(sweeper, "SWEEP_S", 0.005)
     monkeypatch.setattr(retries, "TURN_S", 0.005)
     monkeypatch.setattr(joint_bounces, "PAUSE_FIRST_S", 0.005)
@@ -284,6 +285,47 @@ async def test_a_host_without_its_user_database_bounces_nobody(tmp_path, pipelin
     assert (host.messages, host.bounced) == (1, {})
 
 
+async def test_other_mail_does_not_prove_that_a_host_knows_its_users(tmp_path):
+    host = Host(after_errors(20), has_users=False)
+    async with relay_to(tmp_path, host) as bench:
+        await bench.acceptor.accept(message(*name_people("g" * 30), sender=SENDER))
+        await wait_deferred(bench)
+        await bench.acceptor.accept(message(SENDER, sender=SENDER))
+        await until(lambda: host.copies)
+        await wait_deferred(bench)
+        envelopes = host.envelopes
+        await retry(bench)
+        await until(lambda: host.envelopes > envelopes)
+        await wait_deferred(bench)
+        host.has_users = True
+        await retry(bench)
+        await until(lambda: len(host.copies) == 31)
+    assert not host.bounced
+
+
+@PIPELINING
+async def test_a_short_fault_does_not_split_a_message_into_small_parts(tmp_path, monkeypatch, pipelining):
+    monkeypatch.setattr(hang_ups, "SMALL_PARTS_AFTER_S", 3600)
+    host = Host(at_rcpt(2, CLOSING), pipelining)
+    async with relay_to(tmp_path, host) as bench:
+        await bench.acceptor.accept(message(*name_people("g" * 20), sender=SENDER))
+        await wait_deferred(bench)
+        assert not host.copies
+        host.ends = lambda _session: ""
+        await retry(bench)
+        await until(lambda: len(host.copies) == 20)
+    assert host.messages <= 2, "one recipient may have been set aside"
+
+
+@PIPELINING
+async def test_an_address_that_always_gets_421_is_not_held_against_the_host(tmp_path, pipelining):
+    host = Host(lambda session: CLOSING if session.address.startswith("poison") else "", pipelining)
+    async with relay_to(tmp_path, host) as bench:
+        await send(bench, host, "gggpggg")
+        await wait_deferred(bench)
+        assert bench.node.engine.adjacency.state_of(HOP) is HopState.UP
+
+
 async def test_a_list_of_only_dead_addresses_bounces_after_an_hour(tmp_path, monkeypatch):
     host = Host(after_errors(20))
     async with relay_to(tmp_path, host) as bench:
@@ -326,14 +368,12 @@ async def test_health_names_mail_that_keeps_failing(tmp_path, monkeypatch, last)
         await until(lambda: not list_texts())
 
 
-@pytest.mark.parametrize(
-    ("age_s", "idle_s", "is_believed"), [(44, 1, False), (45, 1, True), (3599, 3600, False), (3600, 9999, True)]
-)
-def test_a_refusal_is_believed_sooner_if_the_host_has_accepted_other_mail(age_s, idle_s, is_believed):
+@pytest.mark.parametrize(("age_s", "is_believed"), [(3599, False), (3600, True)])
+def test_a_refusal_is_believed_after_an_hour_or_an_accepted_part(age_s, is_believed):
     at = datetime(2030, 1, 1, tzinfo=UTC)
     note = HangUpNote(refused_at=at - timedelta(seconds=age_s))
-    assert hang_ups.is_believed(note, at, idle_s) is is_believed
-    assert hang_ups.is_believed(replace(note, is_confirmed=True), at, idle_s)
+    assert hang_ups.is_believed(note, at) is is_believed
+    assert hang_ups.is_believed(replace(note, is_confirmed=True), at)
 
 
 def test_another_hop_gets_the_whole_envelope():
