@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from router.decision import Hop, HopState
+from router.decision import Hop, OutcomeKind
 from router.settings import RouterSettings
 from smtp_edge.base.monitoring.causes import Cause
 from smtp_edge.control.health import stuck_mail
@@ -321,9 +321,11 @@ async def test_a_short_fault_does_not_split_a_message_into_small_parts(tmp_path,
 async def test_an_address_that_always_gets_421_is_not_held_against_the_host(tmp_path, pipelining):
     host = Host(lambda session: CLOSING if session.address.startswith("poison") else "", pipelining)
     async with relay_to(tmp_path, host) as bench:
+        kinds = []
+        bench.context.hooks.attempted.append(lambda _hop, _claim, result: kinds.append(result.kind))
         await send(bench, host, "gggpggg")
         await wait_deferred(bench)
-        assert bench.node.engine.adjacency.state_of(HOP) is HopState.UP
+    assert set(kinds[kinds.index(OutcomeKind.ACCEPTED) + 1 :]) == {OutcomeKind.MESSAGE_REFUSED}
 
 
 async def test_a_list_of_only_dead_addresses_bounces_after_an_hour(tmp_path, monkeypatch):
