@@ -68,13 +68,19 @@ def is_believed(note: HangUpNote, at: datetime) -> bool:
     return note.is_confirmed or (at - (note.refused_at or at)).total_seconds() >= SOFT_BOUNCE_S
 
 
-def is_singled_out(attempt: Attempt) -> bool:
-    """Return True if a session has ended at a set-aside address, after the host has accepted the other recipients."""
+def is_singled_out(attempt: Attempt, accepted_at: datetime | None) -> bool:
+    """Return True if sessions keep ending at one address, although the host has accepted other recipients since.
+
+    Those may be of the same message, or of other mail, which the host has last accepted at `accepted_at`.
+    """
     hang_up = attempt.result.hang_up
     note = attempt.waiting.claim.delivery.wait.hang_ups
     if hang_up is None or hang_up.unanswered is None or note is None or attempt.hop.id not in note.hop_ids:
         return False
-    return note.is_confirmed and attempt.part.delivery.recipients[hang_up.unanswered].address in note.set_aside
+    address = attempt.part.delivery.recipients[hang_up.unanswered].address
+    has_taken_other_mail = accepted_at is not None and note.counted_at is not None and accepted_at > note.counted_at
+    is_suspect = address in note.set_aside or len(attempt.waiting.claim.delivery.recipients) == 1
+    return is_suspect and (note.is_confirmed or has_taken_other_mail)
 
 
 def confirm(note: HangUpNote | None) -> HangUpNote | None:
@@ -94,9 +100,12 @@ def heed_hang_up(attempt: Attempt, at: datetime) -> None:
     note = waiting.claim.delivery.wait.hang_ups or HangUpNote()
     believed = is_believed(note, at)
     hang_up = result.hang_up or (None if believed else _find_doubted_refusal(attempt, note))
-    if hang_up is None or len(addresses) == 1:
+    if hang_up is None:
         return
     note = replace(note, hop_ids=tuple(dict.fromkeys((*note.hop_ids, hop_id)))[-HOPS_MAX:])
+    if len(addresses) == 1:  # there is no other envelope
+        waiting.note_hang_ups(replace(note, counted_at=note.counted_at or at))
+        return
     part = [item.address for item in attempt.part.delivery.recipients]
     note, is_promising = _learn(note, part, hang_up, at)
     note = replace(note, set_aside=tuple(filter(addresses.__contains__, note.set_aside)))

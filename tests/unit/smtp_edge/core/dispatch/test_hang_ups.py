@@ -328,6 +328,20 @@ async def test_an_address_that_always_gets_421_is_not_held_against_the_host(tmp_
     assert set(kinds[kinds.index(OutcomeKind.ACCEPTED) + 1 :]) == {OutcomeKind.MESSAGE_REFUSED}
 
 
+async def test_421_for_a_single_address_counts_against_the_host_only_until_it_takes_other_mail(tmp_path):
+    host = Host(lambda session: CLOSING if session.address.startswith("poison") else "")
+    async with relay_to(tmp_path, host) as bench:
+        kinds = []
+        bench.context.hooks.attempted.append(lambda _hop, _claim, result: kinds.append(result.kind))
+        await send(bench, host, "p")
+        assert set(kinds) == {OutcomeKind.HOP_TEMPFAIL}
+        await send(bench, host, "g")
+        await retry(bench)
+        await until(lambda: kinds[-1] is not OutcomeKind.ACCEPTED)
+        await wait_deferred(bench)
+    assert kinds[-1] is OutcomeKind.MESSAGE_REFUSED
+
+
 async def test_a_list_of_only_dead_addresses_bounces_after_an_hour(tmp_path, monkeypatch):
     host = Host(after_errors(20))
     async with relay_to(tmp_path, host) as bench:
