@@ -75,7 +75,9 @@ def is_singled_out(attempt: Attempt, accepted_at: datetime | None) -> bool:
     """
     hang_up = attempt.result.hang_up
     note = attempt.waiting.claim.delivery.wait.hang_ups
-    if hang_up is None or hang_up.unanswered is None or note is None or attempt.hop.id not in note.hop_ids:
+    if hang_up is None or hang_up.unanswered is None:
+        return False
+    if note is None or attempt.hop.id not in note.hop_ids:
         return False
     address = attempt.part.delivery.recipients[hang_up.unanswered].address
     has_taken_other_mail = accepted_at is not None and note.counted_at is not None and accepted_at > note.counted_at
