@@ -17,7 +17,7 @@ from tests.support.servers.postgresql import postgresql
 DIES_WHILE_DIVIDING = """
 import itertools, os, runpy, signal
 from smtp_edge.control import queue_commands
-from smtp_edge.core.queue.sql import maintain
+from smtp_edge.core.queue.sql.writing import maintain
 
 def split_off(*arguments, real=maintain._split_off, calls=itertools.count(1)):
     real(*arguments)

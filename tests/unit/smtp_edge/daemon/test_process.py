@@ -51,7 +51,7 @@ class Groups(Sink):
         raise ConnectionRefusedError("no database")
 
 async def serve(*_):
-    await blame_async("sink", chain.SinkChain([chain.Binding("groups", Groups())]).start())
+    await blame_async("sink", chain.SinkChain([chain.ConfiguredSink("groups", Groups())]).start())
 
 process._serve = serve
 process.time.sleep = lambda pause_s: print("pause", pause_s, flush=True)
