@@ -52,6 +52,11 @@ class Stage(enum.StrEnum):
     DOT = "dot"
     """The end of the message, or an early reply while the message was being sent."""
 
+    def follows(self, other: Stage) -> bool:
+        """Return True if this stage comes later in a session than another."""
+        stages = list(Stage)
+        return stages.index(self) > stages.index(other)
+
 
 class Step(enum.StrEnum):
     """A step of an attempt at which a next hop can be silent. Each value completes the words "hangs at"."""

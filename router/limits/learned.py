@@ -310,11 +310,16 @@ class LearnedRate:
         self._taken += cost  # a message that ends a pause is paid for by the time after it
         self._remember(Turn(now, cost))
 
-    def note_spent(self, now: float, cost: int) -> None:
-        """Count a message that the host has refused for another reason. In a pause, that says nothing of the rate."""
+    def note_spent(self, began: float, now: float, cost: int) -> None:
+        """Count a message that the host has refused for another reason, perhaps before it has looked at its rate.
+
+        In a pause, such a message has tested nothing, so the next one follows at once.
+        """
         if self.paused_at is None:
             self._taken += cost
             self._remember(Turn(now, cost))
+        elif began >= max(self._began_at, self._refusing_since + self._refusing_s):
+            self.next_at = max(self._not_before, min(self.next_at, began + TRIAL_MIN_S))
 
     def grow(self, now: float) -> None:
         """Raise the learned rate with the time since the host last throttled, to find out whether it allows more.

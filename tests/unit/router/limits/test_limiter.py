@@ -11,6 +11,7 @@ from gossip.linkstate import LimitUse
 from router.limits.limit import Demand, parse_limit
 from router.limits.limiter import Ending, Limiter
 from router.limits.pace import Pace, divide
+from router.reading import About, Reading, Stage
 
 Judge = Callable[[float], bool]
 
@@ -354,3 +355,15 @@ def test_a_refused_node_falls_out_of_step_with_those_that_share_its_rate(others,
     before = pace.next_at
     pace.step_aside()
     assert (pace.next_at - before) * pace.cluster_mps == pytest.approx(turns)
+
+
+@pytest.mark.parametrize(("stage", "is_paused"), [(Stage.MAIL, True), (Stage.RCPT, True), (Stage.DOT, False)])
+def test_a_refused_test_ends_a_pause_only_if_it_has_passed_the_throttle(stage: Stage, is_paused: bool) -> None:
+    limiter = Limiter("host")
+    limiter.begin(0)
+    limiter.end(Ending.RATE, 0, 0.1)
+    limiter.throttled_stage = Stage.RCPT
+    limiter.begin(1)
+    limiter.note_bad_mail(Reading(About.RECIPIENT, permanent=True, stage=stage), 1, 1.1, "ann@example.org", 1)
+    assert (limiter.rate.paused_at is not None) is is_paused
+    assert limiter.free_slots(1.1)
