@@ -21,7 +21,7 @@ from itertools import islice
 
 from router.decision import MX, UP, Hop, HopState
 from router.health.breaker import UNDER_TEST
-from router.links.measured_link import MeasuredLink
+from router.links.measured_link import PROBE_OVERDUE_S, MeasuredLink
 from router.settings import SCAN_PER_LINK_S, RouterSettings
 
 PROBES_AT_ONCE = 50
@@ -35,11 +35,6 @@ With the default timeout for connecting, a blocked link is then known within hal
 """
 RESERVE_IDLE_S = 300.0
 """An idle reserve is checked this often, because each check costs a TLS handshake. Gossip tests its line more often."""
-FIRST_PROBE_S = 2.0
-"""Mail avoids a host that leaves this node's first probe unanswered for this long while it answers other nodes.
-
-With a higher value, more mail waits for a timeout at a firewall after a start.
-"""
 CHECK_GAP_S = 1.0
 """The shortest time between two checks of any idle peers. With a lower value, a large cluster has more handshakes."""
 
@@ -83,7 +78,7 @@ class Probes:
         """Mark the new links whose first probes have been unanswered for too long while other nodes' links worked."""
         for link in self._watched:
             is_new = link.breaker.state is HopState.UNKNOWN and link.breaker.succeeded_at == -math.inf
-            if is_new and link.probing and now > max(link.used_at, link.reached_elsewhere_since) + FIRST_PROBE_S:
+            if is_new and link.probing and now > max(link.used_at, link.reached_elsewhere_since) + PROBE_OVERDUE_S:
                 link.was_first_probe_late = True
 
     def next_timer(self) -> float | None:

@@ -18,3 +18,17 @@ def test_a_host_that_has_hung_is_tested_although_mail_is_late(mesh, until):
     mesh.send("a", "ann@example.org", at=10.1)
     mesh.run(30)
     assert mesh.run_until(lambda: mesh.ledger.count_of("main", since=30), 45)
+
+
+@pytest.mark.parametrize("stage", ["greeting", "ehlo"])
+def test_mail_takes_the_backup_while_the_probe_of_a_host_on_trial_hangs(mesh, stage):
+    mesh.host("main")
+    mesh.host("backup", backup=True)
+    mesh.relay("a", ["main", "backup"])
+    mesh.kill("main", at=1)
+    mesh.send("a", "first@example.org", at=2)
+    mesh.hang("main", stage, delay_s=6, since=4, until=7)
+    mesh.restart("main", at=5)
+    mesh.hang("main", stage, since=7)
+    mesh.load("a", 3, since=13, until=14.1, even=True)
+    assert mesh.run(16).taken("a", "backup") == 4
