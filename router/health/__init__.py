@@ -23,8 +23,9 @@ without mail, or by a *test*, which is a real message.
     refusal_bursts     shares those counts between the nodes
     peer_refusals      caches the refusals that peers report with their transfers
 
-`live_peers` selects the nodes whose reports count. `deliverability` stores the results of canaries and blocklist
-reports. No detector knows a link: `router.links` passes the results of attempts to them.
+`quiet_times` interrupts the breaker's probes. `live_peers` selects the nodes whose reports count. `deliverability`
+stores the results of canaries and blocklist reports. No detector knows a link: `router.links` passes the results of
+attempts to them.
 
 A detector has two readers. `router.choice.detectors` turns its state into an `Exclusion`, which keeps one message from
 the hop. `router.links.fault_list` turns it into a `Fault` for operators, whose status `evidence` tracks. So a new

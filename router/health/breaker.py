@@ -21,6 +21,7 @@ import random
 from dataclasses import dataclass, field
 
 from router.decision import ACCEPTED, CANCELLED, HALF_OPEN, STANDBY, UP, HopKind, HopState, OutcomeKind
+from router.health.quiet_times import QuietTimes
 from router.pause import Pause
 from router.settings import RouterSettings
 
@@ -87,6 +88,8 @@ class Breaker:
     """The attempts and probes that have succeeded since the link last became half-open."""
     pause: Pause = field(default_factory=Pause)
     """The wait until a link that is out of use is retried."""
+    quiet_times: QuietTimes | None = None
+    """The longer waits that let a firewall open. Only a smart host on the network has them."""
     failed_since: float = 0.0
     """When the link went out of use. Failed retries do not change this time."""
     failed_at: float = 0.0
@@ -144,6 +147,16 @@ class Breaker:
     def postpone(self, until: float) -> None:
         """Do not retry the link before `until`, if it is out of use."""
         self.pause.until = max(self.pause.until, until)
+
+    def keeps_quiet(self, now: float) -> bool:
+        """Return True if the link is not retried because of a quiet time."""
+        return self.quiet_times is not None and now < self.quiet_times.until and bool(self.fault)
+
+    def join_quiet_time(self, now: float) -> None:
+        """Put off the retries of a link whose connections have long failed, because another node does so."""
+        if self.quiet_times is not None and self.fault and self.failed_as is HopState.DOWN:
+            self.quiet_times.join(max(self.failed_since, self.succeeded_at), now)
+            self.postpone(self.quiet_times.until)
 
     def suspect(self, reason: str, now: float) -> str | None:
         """Mark the link as suspect, which allows only one transaction at a time, because the hop may be down."""
@@ -292,7 +305,11 @@ class Breaker:
     def _go_down(self, reason: str, now: float) -> str:
         settings = self.settings
         longest_s = settings.retry_smart_host_max_s if self.hop_kind is HopKind.SMART_HOST else math.inf
-        return self._take_out(HopState.DOWN, reason, now, settings.retry_first_s, min(settings.retry_max_s, longest_s))
+        self._take_out(HopState.DOWN, reason, now, settings.retry_first_s, min(settings.retry_max_s, longest_s))
+        if self.quiet_times is not None:
+            self.quiet_times.note_failure(max(self.failed_since, self.succeeded_at), now)
+            self.postpone(self.quiet_times.until)
+        return reason
 
     def _take_out(self, state: HopState, reason: str, now: float, first_s: float, longest_s: float) -> str:
         """Take the link out of use and schedule its retry.

@@ -67,6 +67,7 @@ class Levels(NamedTuple):
     counts: AttemptCounts | None = None
     bytes_per_s: float = 0.0
     bandwidth: float = 0.0
+    keeps_quiet: bool = False
 
 
 class Advertiser:
@@ -197,6 +198,7 @@ def describe_link(link: MeasuredLink, classes: tuple[str, ...], now: float) -> L
         bytes_per_s=_estimate_throughput(link, now),
         bandwidth_bytes_per_s=round(link.line.bandwidth),
         has_never_answered=link.has_never_answered,
+        keeps_quiet=link.breaker.keeps_quiet(now),
         is_reserve=link.is_reserve,
         revealed=link.revealed,
         taken=link.taken,
@@ -224,7 +226,8 @@ def compute_levels(link: MeasuredLink, before: Levels | None, now: float) -> Lev
     status = _find_status(link)
     before = before or Levels(status)
     if status is LinkStatus.DOWN:  # changes in a dead link's measurements need no advertisement
-        return Levels(status, capacity_mps=before.capacity_mps, latency_s=before.latency_s, counts=link.counts)
+        levels = Levels(status, capacity_mps=before.capacity_mps, latency_s=before.latency_s, counts=link.counts)
+        return levels._replace(keeps_quiet=link.breaker.keeps_quiet(now))
     settings = link.settings
     capacity_ratio = PROVEN_RATIO if link.capacity.proven(now) else ESTIMATE_RATIO
     latency_s = max(link.latency.typical, settings.latency_floor_s) if link.latency.typical else 0.0

@@ -952,6 +952,7 @@ class LinkPayload(_message.Message):
     BYTES_PER_S_FIELD_NUMBER: _builtins.int
     BANDWIDTH_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     IS_RESERVE_FIELD_NUMBER: _builtins.int
+    KEEPS_QUIET_FIELD_NUMBER: _builtins.int
     hop: _builtins.str
     status: _builtins.int
     availability_permille: _builtins.int
@@ -994,6 +995,8 @@ class LinkPayload(_message.Message):
     """what its line carries when it is full; 0: not known"""
     is_reserve: _builtins.bool
     """the link to a peer carries mail only while no other path works"""
+    keeps_quiet: _builtins.bool
+    """the link is down, and the origin does not dial for a while"""
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1068,10 +1071,11 @@ class LinkPayload(_message.Message):
         bytes_per_s: _builtins.int = ...,
         bandwidth_bytes_per_s: _builtins.int = ...,
         is_reserve: _builtins.bool = ...,
+        keeps_quiet: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "hang", b"hang", "refusal_counts", b"refusal_counts", "revealed", b"revealed", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "is_reserve", b"is_reserve", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "refusing_for", b"refusing_for", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability_permille", b"availability_permille", "awaits_large_mail", b"awaits_large_mail", "bandwidth_bytes_per_s", b"bandwidth_bytes_per_s", "bytes_per_s", b"bytes_per_s", "capacity_mmps", b"capacity_mmps", "capacity_proven", b"capacity_proven", "classes", b"classes", "condition", b"condition", "cost", b"cost", "counts", b"counts", "distance_percent", b"distance_percent", "fault", b"fault", "hang", b"hang", "has_never_answered", b"has_never_answered", "hop", b"hop", "is_reserve", b"is_reserve", "keeps_quiet", b"keeps_quiet", "latency_us", b"latency_us", "more_classes", b"more_classes", "pace", b"pace", "provider", b"provider", "refusal_counts", b"refusal_counts", "refusals", b"refusals", "refusing_for", b"refusing_for", "reliability_permille", b"reliability_permille", "revealed", b"revealed", "samples", b"samples", "share_ppm", b"share_ppm", "size_bytes_max", b"size_bytes_max", "status", b"status", "suspended_for", b"suspended_for", "sustained_mmps", b"sustained_mmps", "tags", b"tags", "taken", b"taken", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,10 @@
 
 import pytest
 
+from router.decision import OutcomeKind
+from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.simulation.smtp.client import ModelledClient
+
 pytestmark = pytest.mark.slow
 
 NEVER_S = 10**6
@@ -32,3 +36,56 @@ def test_mail_takes_the_backup_while_the_probe_of_a_host_on_trial_hangs(mesh, st
     mesh.hang("main", stage, since=7)
     mesh.load("a", 3, since=13, until=14.1, even=True)
     assert mesh.run(16).taken("a", "backup") == 4
+
+
+class FloodGuard:
+    """Does what `ufw limit` does for a simulated host, to which all nodes connect from one address."""
+
+    def __init__(self, mesh, monkeypatch):
+        self.attempts = []
+        host = mesh._topology.hosts["main"]
+        connect = ModelledClient._connect
+
+        async def connect_if_open(client, server, link, waits):
+            if server is host:
+                self.attempts.append(host.now())
+                if sum(at > host.now() - 30 for at in self.attempts[-6:]) >= 6:
+                    return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: connection refused")
+            return await connect(client, server, link, waits)
+
+        monkeypatch.setattr(ModelledClient, "_connect", connect_if_open)
+
+
+@pytest.mark.parametrize(("names", "count"), [("a", 1), ("a", 20), ("abc", 1)])
+def test_mail_gets_through_a_flood_guard_within_three_minutes_after_a_restart(mesh, monkeypatch, names, count):
+    """The idle nodes notice the outage only at their next probe, 25 seconds later."""
+    mesh.host("main")
+    for name in names:
+        mesh.relay(name, ["main"])
+    FloodGuard(mesh, monkeypatch)
+    mesh.kill("main", at=35)
+    mesh.restart("main", at=43)
+    for number in range(count):
+        mesh.send("a", f"user{number}@example.org", at=36)
+    assert mesh.run_until(lambda: mesh.delivered == count, 43 + 180)
+
+
+def declare_outage(mesh, until):
+    mesh.host("main")
+    mesh.relay("a", ["main"])
+    mesh.kill("main", at=1)
+    mesh.send("a", "ann@example.org", at=2)
+    mesh.restart("main", at=until)
+
+
+@pytest.mark.parametrize("until", [115, 170])
+def test_a_host_that_returns_outside_a_quiet_time_is_found_at_once(mesh, until):
+    declare_outage(mesh, until)
+    assert mesh.run(until + 2).delivered == 1
+
+
+def test_a_reload_ends_a_quiet_time(mesh):
+    declare_outage(mesh, 130)
+    assert mesh.run(135).delivered == 0
+    mesh.relays["a"].reload(mesh.relays["a"].settings)
+    assert mesh.run(2).delivered == 1
