@@ -8,7 +8,7 @@ without mail, or by a *test*, which is a real message.
     breaker            sessions fail                               a probe         several successes
     stall              no reply arrives for a moment               a probe         any reply
     hangs              mail stays unanswered                       a test          a timely reply
-    silent_domains     the mail for a domain stays unanswered      a test          any reply
+    silent_domains     the same, for the mail of one domain        a test          any reply
     deferrals          all mail is deferred                        its retries     an acceptance
     suspensions        a route, a sender or a domain is refused    a test          an acceptance
     deferred_senders   MX hosts defer most mail of a sender        a test          acceptances

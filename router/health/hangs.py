@@ -15,6 +15,11 @@ UNRESPONSIVE and SLOW are the ejected states. Whenever the pause is over, one of
 An unanswered message is *overtaken* if the hop has answered a later one in time, which points to the message as the
 cause.
 
+An attempt tells about its hop only as far as its domain cannot explain it. So an ejection that rests on the mail of one
+domain applies only to that domain. The first message for another one decides: if it is answered, the hop is cleared,
+and if not, the ejection applies to all mail. A relay whose mail all goes to one domain thus leaves its host as any
+other does. Each domain with unanswered mail also has a detector of its own (`router.health.silent_domains`).
+
 `router.choice.views.gate` keeps mail from an ejected hop only while the mail has another one. A smart host that hangs
 between MAIL and the final dot still gets each new message at once, because the unanswered mail may be the cause.
 """
@@ -32,6 +37,8 @@ PROBED_STEPS = frozenset({Step.CONNECT, Step.GREETING, Step.EHLO, Step.STARTTLS,
 """The steps that a probe has in common with a message."""
 STEPS_BEFORE_DOT = frozenset({Step.MAIL, Step.RCPT, Step.DATA, Step.MAIL_DATA})
 """The steps at which a message can cause a hang without risking a duplicate. With pipelining, MAIL can await RCPT."""
+ANY_DOMAIN = 0
+"""Stands for the digest of a domain where no single domain can be the cause of a silence."""
 UNANSWERED_MIN = 2
 """So many different unanswered messages eject a hop. With 1, a single bad message would."""
 RESET_AFTER_REPLIES = 8
@@ -46,7 +53,7 @@ A test is costly: if the hop hangs after the final dot, the message is delayed f
 PAUSE_MAX_S = 80.0
 """The longest pause between tests. With `URGENT_TEST_DELAY_S`, a recovered hop is in use within two minutes."""
 URGENT_TEST_DELAY_S = 20.0
-"""Urgent and unauthenticated mail waits this much longer before it tests a hop, so that other mail goes first."""
+"""Mail that is urgent, unauthenticated or for a silent domain waits this much longer before it tests a hop."""
 TEST_GAP_SHARE = 1 / 8
 """Mail without another hop tests an unresponsive one at intervals of `TEST_GAP_SHARE * time since the ejection`.
 
@@ -93,11 +100,17 @@ class HangTimes(NamedTuple):
 
 @dataclass(slots=True)
 class HangDetector:
-    """What real mail has shown about whether one hop hangs. All times are monotonic seconds."""
+    """What real mail has shown about whether a hop hangs, or one domain at a hop. All times are monotonic seconds."""
 
     state: HangState = HangState.HEALTHY
     step: str = ""
     """The step at which a message last went unanswered, in words. It is empty while the hop is healthy."""
+    domain: int = ANY_DOMAIN
+    """The digest of the domain whose mail is all the evidence against the hop, here and at other nodes."""
+    suspected_at: float = math.inf
+    """When the hop last ceased to be healthy."""
+    tested_at: float = -math.inf
+    """When the hop was ejected, or last got a message since."""
     _unanswered: dict[str, bool] = field(default_factory=dict)
     """The ids of at most `UNANSWERED_MIN` messages that have lately gone unanswered, with True if a late reply came."""
     _unanswered_at: float = -math.inf
@@ -171,25 +184,34 @@ class HangDetector:
         self.step = step
         if self.state is HangState.HEALTHY:
             self.state = HangState.SUSPECT
+            self.suspected_at = now
         # The hop is not silent if it has answered a later message in time.
         if began >= self._answered_attempt_began_at:
             self._silent_since = min(self._silent_since, began)
-        if self.is_ejected:
+        if self.is_ejected and (began >= self.tested_at or self.tested_at == self._ejected_at):
             self._next_test_at = max(now, began + min(TEST_GAP_MAX_S, TEST_GAP_SHARE * (now - self._ejected_at)))
 
-    def note_unanswered(self, message: str, began: float, reliability: float, now: float) -> None:
+    def note_unanswered(
+        self, message: str, began: float, reliability: float, now: float, domain: int = ANY_DOMAIN
+    ) -> None:
         """Count an unanswered message against the hop, and eject the hop if this has happened repeatedly."""
         is_overtaken = self._answered_attempt_began_at > began
         # The hop's latency has changed suddenly since this message began, so the two cannot be compared.
         if is_overtaken and began < self._latency_changed_at:
             return
         self._expire_evidence(now)
+        self.add_domain(domain)
         self._count_unanswered(message, now, is_overtaken=is_overtaken)
         is_repeated = len(self._unanswered) >= UNANSWERED_MIN or self.state is HangState.PROBATION
         if self.is_ejected:
             self._pause.repeat(now)
         elif is_repeated and (not is_overtaken or reliability < RELIABILITY_MIN):
             self._eject(now)
+
+    def add_domain(self, domain: int) -> None:
+        """Record the domain of further evidence against the hop, before that evidence is counted."""
+        is_first = not self._unanswered and self.state in (HangState.HEALTHY, HangState.SUSPECT)
+        self.domain = domain if is_first or domain == self.domain else ANY_DOMAIN
 
     def _expire_evidence(self, now: float) -> None:
         """Forget the earlier unanswered messages of a hop that is in use, if the last one is `EVIDENCE_TTL_S` old."""
@@ -252,16 +274,22 @@ class HangDetector:
 
     def begin_test(self, now: float) -> None:
         """Record that a message is sent to the ejected hop. It is a test if one is due."""
+        self.tested_at = now
         if self._pause.is_over(now):
             self._test_count += 1
             self._pause.double(now, PAUSE_FIRST_S, PAUSE_MAX_S)
 
+    def await_test(self, now: float) -> None:
+        """Let no further message test the hop before the one that has just begun has gone unanswered."""
+        self._next_test_at = now + TEST_GAP_MAX_S
+
     # -- the mail of other nodes ---------------------------------------------------------------------------------------
 
-    def adopt(self, step: str, now: float) -> None:
+    def adopt(self, step: str, domain: int, now: float) -> None:
         """Eject the hop because several nodes have seen it hang, unless it has just worked for this one."""
         if not self.is_ejected and now - self._answered_attempt_began_at >= RECENT_SUCCESS_S:
             self.step = self.step or step
+            self.add_domain(domain)
             self._eject(now)
 
     def note_answered_elsewhere(self, now: float) -> None:
@@ -293,7 +321,7 @@ class HangDetector:
         if not (self.is_ejected or self.has_seen_hang(now)):
             return None
         is_due = self.is_ejected and self._pause.is_over(now)
-        return HangReport(self.step, self.has_seen_hang(now), self.is_ejected, is_due, self._test_count)
+        return HangReport(self.step, self.has_seen_hang(now), self.is_ejected, is_due, self._test_count, self.domain)
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
@@ -325,6 +353,7 @@ class HangDetector:
         self._readmit(now)
         self.state = HangState.HEALTHY
         self.step = ""
+        self.domain = ANY_DOMAIN
         self._unanswered.clear()
         self._pause = Pause()
 
@@ -336,6 +365,7 @@ class HangDetector:
         """Take a hanging hop out of use until a message tests it, after a pause that doubles each time."""
         self.state = HangState.UNRESPONSIVE
         self._ejected_at = now
+        self.tested_at = now
         self._counted_at = now
         self._next_test_at = now
         self._timely_count = 0
@@ -347,3 +377,8 @@ class HangDetector:
         self._late_s = late_s
         if self.is_ejected and late_s:
             self.state = HangState.SLOW
+
+
+def are_different(domain: int, other: int) -> bool:
+    """Return True if two digests stand for single domains, and not for the same."""
+    return domain != other and ANY_DOMAIN not in (domain, other)

@@ -114,7 +114,7 @@ class Reliability:
     """The time of the first harm since an attempt last succeeded."""
     _streak: int = 0
     """The number of failures since then."""
-    _accepted_domain: str = ""
+    accepted_domain: str = ""
     """The domain of the last message that the hop has accepted."""
     _multi_domain_at: float = -math.inf
     """When the hop last accepted two messages in a row that were for different domains."""
@@ -140,9 +140,9 @@ class Reliability:
         self._add(DecayedCounts(count), now)
         self._harmed_at = None
         self._streak = 0
-        if self._accepted_domain not in ("", domain):
+        if self.accepted_domain not in ("", domain):
             self._multi_domain_at = now
-        self._accepted_domain = domain
+        self.accepted_domain = domain
         if domain in self._failing_domains:
             del self._failing_domains[domain]
         if self._pending is not None and self._pending.domain == domain:
@@ -170,9 +170,9 @@ class Reliability:
 
     def _has_other_domains(self, domain: str, now: float) -> bool:
         """Return True if the hop seems to take mail for other domains than `domain`, which may thus be at fault."""
-        if self._streak > 1 and self._accepted_domain in self._failing_domains:
+        if self._streak > 1 and self.accepted_domain in self._failing_domains:
             return False
-        return domain != self._accepted_domain or now - self._multi_domain_at < HALF_LIFE_S
+        return domain != self.accepted_domain or now - self._multi_domain_at < HALF_LIFE_S
 
     def _count_harm(self, failure: Failure, now: float) -> int:
         """Return 1 if a failure is a new harm, and otherwise 0. A lasting hang is left to `router.health.hangs`."""

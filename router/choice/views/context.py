@@ -98,6 +98,10 @@ class RoutingContext:
         """Return True if the message is excluded from a hop for one of these reasons."""
         return hop in self.exclusions and any(exclusion.reason in reasons for exclusion in self.exclusions[hop])
 
+    def list_closed_to_domain(self) -> list[Hop]:
+        """Return the hops that are ejected for the message's domain, but take other mail."""
+        return [hop for hop, exclusions in self.exclusions.items() if any(item.is_of_domain for item in exclusions)]
+
     def add_exclusion(self, hop: Hop, exclusion: Exclusion) -> None:
         """Keep the message from a hop, and also from the paths to it if the reason holds at every node."""
         self.exclusions.setdefault(hop, []).append(exclusion)

@@ -59,6 +59,8 @@ class Exclusion:
     """True if the exclusion applies even to a message's only remaining exit, where its reason is usually waived."""
     streak: Streak | None = None
     """The streak of refusals for which the exit is suspended, if that is the reason."""
+    is_of_domain: bool = False
+    """True if a hop that hangs is still open to the mail of other domains."""
 
     def __str__(self) -> str:
         return self.reason.text.format(self.detail)

@@ -231,6 +231,7 @@ def add_excluded_hops(context: RoutingContext, answer: NoHop) -> NoHop:
     # A quota that has no room for several recipients may still admit a message with fewer.
     reasons = PER_MESSAGE_REASONS | {QUOTA} if context.query.recipients > 1 else PER_MESSAGE_REASONS
     closed = {hop.id for hop in context.exclusions if context.is_excluded(hop, *reasons)}
+    closed.update(hop.id for hop in context.list_closed_to_domain())
     return replace(answer, closed=tuple(sorted(closed.union(answer.closed))))
 
 

@@ -1151,6 +1151,7 @@ class HangReportPayload(_message.Message):
     IS_EJECTED_FIELD_NUMBER: _builtins.int
     IS_TEST_DUE_FIELD_NUMBER: _builtins.int
     TEST_COUNT_FIELD_NUMBER: _builtins.int
+    DOMAIN_FIELD_NUMBER: _builtins.int
     step: _builtins.str
     """where mail hangs, in words for operators"""
     is_witness: _builtins.bool
@@ -1160,6 +1161,8 @@ class HangReportPayload(_message.Message):
     is_test_due: _builtins.bool
     test_count: _builtins.int
     """how many tests the origin has begun"""
+    domain: _builtins.int
+    """a digest of the domain of all unanswered mail; 0: it has several, or hangs before MAIL"""
     def __init__(
         self,
         *,
@@ -1168,10 +1171,11 @@ class HangReportPayload(_message.Message):
         is_ejected: _builtins.bool = ...,
         is_test_due: _builtins.bool = ...,
         test_count: _builtins.int = ...,
+        domain: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_ejected", b"is_ejected", "is_test_due", b"is_test_due", "is_witness", b"is_witness", "step", b"step", "test_count", b"test_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["domain", b"domain", "is_ejected", b"is_ejected", "is_test_due", b"is_test_due", "is_witness", b"is_witness", "step", b"step", "test_count", b"test_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
