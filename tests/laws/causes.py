@@ -168,8 +168,7 @@ def _explains(late: Late, holds: Callable[[float], bool], wait_max_s: float) -> 
     arrived_at = late.message.at + late.waited_s
     own = [attempt for attempt in late.run.attempts if attempt.name == late.name and attempt.provider]
     queued_s = late.waited_s - sum(min(it.until, arrived_at) - it.since for it in own if it.since < arrived_at)
-    seconds = (late.message.at + second for second in range(math.ceil(late.waited_s)))
-    met_s = sum(holds(at) and not _has_open(own, at) for at in seconds)
+    met_s = sum(holds(at) and not _has_open(own, at) for at in late.seconds)
     return met_s >= late.excess_s and queued_s <= late.base_s + wait_max_s
 
 
@@ -197,8 +196,7 @@ def _has_few_connections(late: Late, provider: Provider) -> bool:
     if find_connections_max(provider) or set(late.run.setup.nodes) - set(provider.nodes):
         return True
     others = [other for other in late.providers if other != provider and other.tier != "backup"]
-    seconds = (late.message.at + second for second in range(math.ceil(late.waited_s)))
-    return bool(others) and any(all(rates.is_closed(late.run, other, at) for other in others) for at in seconds)
+    return bool(others) and any(all(rates.is_closed(late.run, other, at) for other in others) for at in late.seconds)
 
 
 def _has_low_rate(provider: Provider) -> bool:

@@ -38,7 +38,7 @@ from tests.laws.drawing import (
     add_reserve,
     find_end_of_faults,
 )
-from tests.laws.excuses import AWAITS_TURN, EXCUSES, IN_BACKLOG, OF_LIMITS, TURN_S, Late, awaits_turn
+from tests.laws.excuses import EXCUSES, IN_BACKLOG, TURN_S, Late, find_excuse
 from tests.laws.playing import DRAIN_MAX_S, Run, list_good_bounces, play
 from tests.laws.setups import Message, Trouble
 
@@ -173,7 +173,7 @@ def compare(law: Law, base: Run, other: Run, judged: set[Message], since: float 
         late = Late(message, other, base_s, (base_s if usual_s is None else usual_s) + law.slack_s)
         if other.delay_s(message) <= late.allowed_s:
             continue
-        if excuse := next((text for text, applies in EXCUSES.items() if applies(late)), None):
+        if excuse := find_excuse(late):
             excused[excuse] += 1
         else:
             unexcused.append(late)
@@ -194,7 +194,7 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
     run = play(pair.changed, seed, lambda message: message.stream.name != "news", prepare=_watch)
     arrivals = {message: message.at + run.delay_s(message) for message in run.names if message.stream.name != "news"}
     waiting = [message for message, at in arrivals.items() if message.at < fault.until <= at]
-    excuses = {text: applies for text, applies in EXCUSES.items() if applies not in OF_LIMITS}
+    excuses = [text for text in EXCUSES if text != IN_BACKLOG]
     excused: Counter[str] = Counter()
     unexcused = []
     for message in waiting:
@@ -204,10 +204,8 @@ def judge_waiting(law: Law, pair: Pair, seed: int) -> Verdict:
         late = Late(message, run, back_at - message.at, law.slack_s)
         if arrivals[message] <= back_at + law.slack_s:
             continue
-        if excuse := next((text for text, applies in excuses.items() if applies(late)), None):
+        if excuse := find_excuse(late._replace(allowed_s=late.base_s + law.slack_s), excuses):
             excused[excuse] += 1
-        elif awaits_turn(late._replace(allowed_s=late.base_s + law.slack_s)):
-            excused[AWAITS_TURN] += 1
         else:
             unexcused.append(late)
     return conclude(law, pair, Comparison(excused, unexcused, 0), len(waiting), (run,))

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from router.decision import OutcomeKind
 from router.limits.limit import Limit, parse_limit
+from smtp_edge.simulation.smtp.message import is_report, read_name
 from tests.laws.drawing import OVER_AFTER_S
 from tests.laws.playing import Run, find_connections_max, list_limits
 from tests.laws.setups import HIDDEN_RATES, Habit, Message, Provider, Setup, Stream, Trouble
@@ -48,11 +49,24 @@ class UnusedRate(NamedTuple):
 def watch_turns(run: Run) -> None:
     """Make the providers of a run that has not begun yet record their turns."""
 
+    streams = {name: message.stream for message, name in run.names.items()}
+    providers = {provider.name: provider for provider in run.setup.providers}
+    refused = set()
+
+    def note_if_repeat(name, job):
+        message = read_name(job.envelope, job.data)
+        if (name, message) in refused:
+            run.repeats.setdefault(name, []).append(run.mesh.now)
+        elif providers[name].refuses(streams[message]):
+            refused.add((name, message))
+
     def answer(name, host, answer_envelope, job, client):
         throttled = host.throttled
         replies = answer_envelope(job, client)
         if host.throttled == throttled:
             run.turns.setdefault(name, []).append((host.now(), len(job.envelope.recipients)))
+            if not is_report(job.envelope):
+                note_if_repeat(name, job)
         return replies
 
     for name, host in run.mesh._topology.hosts.items():
@@ -85,6 +99,12 @@ def measure_use(run: Run, provider: Provider, rate: Limit, since: float, until: 
     turns = run.turns.get(provider.name, [])
     turns = turns[bisect_left(turns, (since,)) : bisect_left(turns, (until,))]
     return sum(rate.cost(recipients) for _, recipients in turns) / (until - since) / (rate.count / rate.period_s)
+
+
+def measure_repeats(run: Run, providers: list[Provider], since: float, until: float) -> float:
+    """Return the share of some providers' turns in some time that has gone to mail which they had refused before."""
+    turns = sum(since <= at < until for it in providers for at, _ in run.turns.get(it.name, ()))
+    return sum(since <= at < until for it in providers for at in run.repeats.get(it.name, ())) / max(1, turns)
 
 
 def is_closed(run: Run, provider: Provider, at: float) -> bool:

@@ -11,6 +11,7 @@ from smtp_edge.simulation.ledger import Ledger
 from tests.laws.attempts import Attempt
 from tests.laws.causes import CAUSES, DELAY_MARGIN, NEXT_MINUTE, OF_UNUSED_RATES, RECORDS, Known, list_excesses
 from tests.laws.drawing import Pair
+from tests.laws.excuses import IN_BACKLOG, Late, find_excuse
 from tests.laws.laws import LAWS, Comparison, compare, conclude
 from tests.laws.playing import Run
 from tests.laws.rates import list_unused_rates
@@ -122,6 +123,23 @@ def test_a_bounce_has_no_known_cause():
     run = write_refused()
     run.mesh.ledger.bounced[run.names[LETTER]] = 35
     assert_broken(judge_letter(run))
+
+
+@pytest.mark.parametrize(("gap_s", "repeats", "holds"), [(3, (), True), (3, range(0, 200, 6), False), (12, (), False)])
+def test_a_backlog_excuses_only_the_seconds_in_which_it_has_taken_first_turns(gap_s, repeats, holds):
+    """The letter waits for 140 s. In the first 80 the rate is used up, and `gap_s` is between the later turns."""
+    turns = {"low": [(at, 1) for at in (*range(0, 99, 3), *range(99, 200, gap_s))]}
+    run = write_run(Setup("a", (LOW,), (SHOP, NEWS)), {LETTER: 160}, turns=turns)
+    run.repeats["low"] = list(repeats)
+    assert (find_excuse(Late(LETTER, run, 0, 5)) == IN_BACKLOG) is holds
+
+
+@pytest.mark.parametrize(("delay_s", "holds"), [(100, True), (200, False)])
+def test_a_message_that_was_caught_is_excused_only_for_that_time(delay_s, holds):
+    attempts = [(LETTER, at_main(20, 100, OutcomeKind.IN_DOUBT))]
+    run = write_run(Setup("a", (MAIN,), (SHOP,)), {LETTER: 20 + delay_s}, attempts)
+    run.mesh.ledger.caught[run.names[LETTER]] = ("main", 20)
+    assert bool(find_excuse(Late(LETTER, run, 0, 5))) is holds
 
 
 def judge_backlog(in_a_minute, *, is_refused):
