@@ -5,7 +5,7 @@ covers only mail that has arrived, only the seconds in which that mail has met t
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -120,35 +120,14 @@ NEXT_MINUTE = "the end of a backlog waits for the next hidden minute"
 """The cause for which a backlog lags."""
 
 
-class Record(NamedTuple):
-    """What a cause is known to account for among the fixed seeds of `bench laws`."""
-
-    pairs: int
-    delay_s: float = 0.0
-
-
-RECORDS = {
-    "a host leaves a burst for one domain unanswered": Record(pairs=10, delay_s=36),
-    "one host refuses a burst, and the next has a low rate": Record(pairs=3, delay_s=25),
-    "a probe stays in a dead session": Record(pairs=1, delay_s=25),
-    "much of a backlog is refused or unanswered": Record(pairs=2),
-    NEXT_MINUTE: Record(pairs=1, delay_s=60),
+SHARES = {
+    "a host leaves a burst for one domain unanswered": 0.1,
+    "one host refuses a burst, and the next has a low rate": 0.03,
+    "a probe stays in a dead session": 0.01,
+    "much of a backlog is refused or unanswered": 0.02,
+    NEXT_MINUTE: 0.01,
 }
-"""Lower a record when its cause has become rarer. A change that would raise one has made the router worse."""
-DELAY_MARGIN = 1.5
-"""A delay is clearly longer than its record beyond this factor. Any change moves the chances within a run."""
-
-
-def list_excesses(known: Mapping[str, Sequence[Known]]) -> Iterator[str]:
-    """Yield a line for each cause that excuses more than its record. `known` has the findings of each pair."""
-    for cause, record in RECORDS.items():
-        found = [(item.delay_s, pair) for pair, items in known.items() for item in items if item.cause == cause]
-        count = len({pair for _, pair in found})
-        if count > record.pairs:
-            yield f"{cause}: it excuses {count} pairs instead of {record.pairs}"
-        delay_s, pair = max(found, default=(0.0, ""))
-        if delay_s > DELAY_MARGIN * record.delay_s:
-            yield f"{cause}: it excuses a delay of {delay_s:.0f} s in {pair}, instead of {record.delay_s:.0f} s"
+"""For what share of new seeds each cause excuses a pair of any law. Lower one when its cause has become rarer."""
 
 
 def find_cause(late: Late) -> Known | None:

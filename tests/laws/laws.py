@@ -93,6 +93,8 @@ class Verdict:
     """What would have broken the law, but has a known cause."""
     bad_mail: Sequence[tuple[str, float]] = ()
     """The flaw of each bad recipient, with the time until its bounce."""
+    is_grave: bool = False
+    """Whether good mail has bounced or a node has raised an exception, which no share of the pairs may do."""
 
 
 class Comparison(NamedTuple):
@@ -124,7 +126,7 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
     try:
         return judge_waiting(law, pair, seed) if name == "waiting" else judge(law, pair, seed)
     except Exception:
-        return Verdict(0, Counter(), "\n".join([traceback.format_exc(), *pair.describe()]))
+        return Verdict(0, Counter(), "\n".join([traceback.format_exc(), *pair.describe()]), is_grave=True)
 
 
 def judge_ordinary_day(seed: int) -> Verdict:
@@ -222,14 +224,17 @@ def conclude(law: Law, pair: Pair, found: Comparison, judged: int, runs: Sequenc
         known.append(causes.Known(causes.NEXT_MINUTE, found.lag_s))
         found = found._replace(lag_s=found.lag_s - found.closed_lag_s)
     faults = _list_faults(law, found, judged)
+    bounces = [line for run in runs for line in list_good_bounces(run)]
+    faults += bounces
     for run in runs:
-        faults += list_good_bounces(run)
         for unused in rates.list_unused_rates(run):
             if cause := next((text for text, applies in causes.OF_UNUSED_RATES.items() if applies(run, unused)), None):
                 known.append(causes.Known(cause))
             else:
                 faults.append(str(unused))
-    return Verdict(judged, found.excused, _describe_breach(faults, pair, found.unexcused), known)
+    return Verdict(
+        judged, found.excused, _describe_breach(faults, pair, found.unexcused), known, is_grave=bool(bounces)
+    )
 
 
 def _watch(run: Run) -> None:

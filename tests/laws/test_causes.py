@@ -9,7 +9,7 @@ import pytest
 from router.decision import OutcomeKind
 from smtp_edge.simulation.ledger import Ledger
 from tests.laws.attempts import Attempt
-from tests.laws.causes import CAUSES, DELAY_MARGIN, NEXT_MINUTE, OF_UNUSED_RATES, RECORDS, Known, list_excesses
+from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES, SHARES
 from tests.laws.drawing import Pair
 from tests.laws.excuses import IN_BACKLOG, Late, find_excuse
 from tests.laws.laws import LAWS, Comparison, compare, conclude
@@ -215,17 +215,5 @@ def test_only_a_few_messages_of_a_backlog_may_slip_into_the_next_hidden_minute(l
     assert (not verdict.breach, bool(verdict.known)) == (holds, holds)
 
 
-@pytest.mark.parametrize("cause", RECORDS)
-def test_a_cause_may_excuse_its_record_but_no_further_pair_or_clearly_longer_delay(cause):
-    record = RECORDS[cause]
-    longest = Known(cause, DELAY_MARGIN * record.delay_s)
-    known = {f"mail {seed}": [longest, longest] for seed in range(record.pairs)}
-    assert not list(list_excesses(known))
-    (further_pair,) = list_excesses(known | {"node 1": [longest]})
-    assert f"{record.pairs + 1} pairs" in further_pair
-    longer = Known(cause, longest.delay_s + 1)
-    assert any("in mail 0" in line for line in list_excesses(known | {"mail 0": [longer]}))
-
-
-def test_each_known_cause_has_a_record():
-    assert set(RECORDS) == {*CAUSES, *OF_UNUSED_RATES, NEXT_MINUTE}
+def test_each_known_cause_has_a_share():
+    assert set(SHARES) == {*CAUSES, *OF_UNUSED_RATES, NEXT_MINUTE}

@@ -1,11 +1,14 @@
 """Tests the six laws of routing on drawn simulated clusters. `tests/laws/laws.py` states the laws.
 
-    python3 deploy/run.py bench laws [--seeds 2001-2100] [--only TROUBLE ... | --calm] [LAW ...]
+    python3 deploy/run.py bench laws [--seeds FIRST-LAST | --release] [--only TROUBLE ... | --calm] [LAW ...]
+
+By default it plays the seeds that have found a fault before (`tests/laws/seeds.py`). `--release` adds the new seeds of
+the coming release, which nobody should play earlier. The same seed and options always draw the same pair.
 
 It prints the set-up of each pair that breaks a law, with `+` before what the other set-up of the pair lacks. Then it
 prints the share of broken pairs for each law, how often each exception has applied, and the pairs that would have
-broken for each known cause. It exits with 1 if a law is broken for another cause, or if among the default seeds a
-known cause excuses more than its record in `tests/laws/causes.py`. The same seed and options always draw the same pair.
+broken for each known cause. It exits with 1 if a law is broken for another cause. The new seeds of a release fail only
+if good mail bounces, or if more of them break or need a known cause than chance explains.
 
 The check `ordinary` plays days without faults, with mail for up to 2,000 recipients or a backlog of several days at a
 quota. The law `bounces` plays a provider's caps and outages in any words. It also prints how many good recipients have
@@ -22,13 +25,13 @@ from collections import Counter
 from tests.bench.benchmarks.optimum import parse_seeds
 from tests.bench.lab.figures import spread, table
 from tests.bench.lab.saved_runs import SavedRuns, report_stop
-from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES, list_excesses
+from tests.laws.causes import CAUSES, NEXT_MINUTE, OF_UNUSED_RATES
 from tests.laws.excuses import EXCUSES
 from tests.laws.hard_days import BAD_REPLIES, EXCEPTIONS
 from tests.laws.laws import BOUNCES, BY_CHANCE, CHECKS, Verdict, check
+from tests.laws.seeds import COSTLY_SEEDS, SEEDS, draw_new_seeds, list_excesses, list_pairs
 from tests.laws.setups import Trouble
-
-FIXED_SEEDS = "2001-2100"
+from tests.support.processes.releases import RELEASES
 
 
 def summarize(verdicts: dict[str, dict[int, Verdict]]) -> str:
@@ -82,7 +85,9 @@ def main() -> int:
     troubles = {trouble.name.lower(): trouble for trouble in Trouble}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("laws", nargs="*", metavar="LAW", help=f"{', '.join(CHECKS)}; by default all")
-    parser.add_argument("--seeds", type=parse_seeds, default=FIXED_SEEDS, help="one seed, or FIRST-LAST")
+    seeds = parser.add_mutually_exclusive_group()
+    seeds.add_argument("--seeds", type=parse_seeds, help="one seed, or FIRST-LAST, instead of the kept ones")
+    seeds.add_argument("--release", action="store_true", help="also play the new seeds of the coming release")
     faults = parser.add_mutually_exclusive_group()
     faults.add_argument("--only", action="append", choices=troubles, help="draw only faults of this kind")
     faults.add_argument("--calm", action="store_true", help="draw no faults, and no habits of providers")
@@ -91,7 +96,10 @@ def main() -> int:
         parser.error(f"there is no law {unknown.pop()!r}; there are: {', '.join(CHECKS)}")
     drawn = [] if arguments.calm else [troubles[name] for name in arguments.only or troubles]
     verdicts: dict[str, dict[int, Verdict]] = {law: {} for law in arguments.laws or CHECKS}
-    runs = [(law, seed, tuple(drawn)) for law in verdicts for seed in arguments.seeds]
+    new_seeds = draw_new_seeds(RELEASES[-1]) if arguments.release else ()
+    kept = [] if arguments.seeds else [*list_pairs(SEEDS), *list_pairs(COSTLY_SEEDS)]
+    pairs = [*kept, *list_pairs(dict.fromkeys(verdicts, arguments.seeds or new_seeds))]
+    runs = [(law, seed, tuple(drawn)) for law, seed in pairs if law in verdicts]
     saved = SavedRuns("laws")
     for (law, seed, _), verdict in saved.play(check, runs):
         verdicts[law][seed] = verdict
@@ -99,15 +107,14 @@ def main() -> int:
             print(f"{law} {seed}: {verdict.breach}\n", flush=True)
     verdicts = {law: dict(sorted(by_seed.items())) for law, by_seed in verdicts.items()}
     print(summarize(verdicts))
-    if BOUNCES in verdicts:
+    if verdicts.get(BOUNCES):
         print(f"\n{summarize_bounces(verdicts[BOUNCES])}")
-    fixed = parse_seeds(FIXED_SEEDS) if len(drawn) == len(Trouble) else ()
-    known = {f"{law} {seed}": verdicts[law][seed].known for law in verdicts for seed in verdicts[law] if seed in fixed}
-    excesses = list(list_excesses(known))
+    new = {law: {seed: verdicts[law][seed] for seed in new_seeds if seed in verdicts[law]} for law in verdicts}
+    excesses = list(list_excesses(new))
     print(*excesses, sep="\n")
     if saved.was_stopped:
         return report_stop(sum(map(len, verdicts.values())), len(runs))
-    is_broken = any(verdict.breach for by_seed in verdicts.values() for verdict in by_seed.values())
+    is_broken = any(verdicts[law][seed].breach for law, seed, _ in runs if seed not in new_seeds)
     return int(is_broken or bool(excesses))
 
 
