@@ -3,6 +3,7 @@
 a link that                             is probed
 is new                                  once, before mail depends on it
 is suspect or half-open                 every `trial_interval_s`
+is half-open, and its probe hangs       again after `REPEAT_AFTER_S`, if it may have a further connection
 is stalled                              until a probe succeeds
 leads to an idle smart host             every `probe_interval_s`
 leads to an idle peer                   every `PEER_IDLE_S`; such a probe is called a check
@@ -35,6 +36,11 @@ With the default timeout for connecting, a blocked link is then known within hal
 """
 RESERVE_IDLE_S = 300.0
 """An idle reserve is checked this often, because each check costs a TLS handshake. Gossip tests its line more often."""
+REPEAT_AFTER_S = 12.0
+"""A probe for which mail has to wait gets a successor after this time, because its session may stay dead.
+
+It is above the default timeout for connecting. With a higher value, a host that has hung before MAIL is found later.
+"""
 CHECK_GAP_S = 1.0
 """The shortest time between two checks of any idle peers. With a lower value, a large cluster has more handshakes."""
 
@@ -110,7 +116,9 @@ class Probes:
         due.sort(key=lambda link: (link.used_at, link.hop.id))
         due = self._spare_servers(due)[:PROBES_AT_ONCE]
         for link in due:
+            link.hung_connections += link.probing
             link.probing = True
+            link.probed_at = now
             link.used_at = now
             link.first_probed_at = min(now, link.first_probed_at)
             self.watch(link)
@@ -154,6 +162,8 @@ class Probes:
         A link that is new or in trouble is probed often, and an idle exit seldom. MX hosts belong to others, and are
         never probed. Routine probes may be left to another worker of this machine.
         """
+        if link.probing and link.is_exit and link.breaker.awaits_first_success:
+            return now >= link.probed_at + REPEAT_AFTER_S and link.open_count + 1 < link.connections_max
         if link.hop.kind is MX or not _is_free_for_probe(link):
             return False
         if link.is_probed_elsewhere and _is_routine(link):

@@ -10,7 +10,6 @@ from functools import partial
 from typing import NamedTuple
 
 from router.decision import OutcomeKind
-from smtp_edge.simulation.smtp.hang import OPENING
 from tests.laws import rates
 from tests.laws.attempts import Attempt
 from tests.laws.excuses import TURN_S, Late
@@ -25,10 +24,6 @@ AFTERMATH_S = 3
 """For this long after an unanswered attempt has ended, the nodes may still take its host to hang."""
 SUSPECTED_S = 16
 """After 15 seconds at a low rate, the next look at a message lets it try a host that refuses other mail."""
-PROBE_S = 36
-"""The longest time for which a probe waits for the opening of its session."""
-EXCESS_MAX_S = 15
-"""A dead probe explains only a smaller delay than this beyond the bound of a law."""
 BURST_MIN = 5
 """A burst holds up other mail while so many of its messages wait."""
 LOW_RATE_MPS = 1
@@ -76,19 +71,6 @@ def waits_behind_refused_burst(late: Late) -> bool:
     return False
 
 
-def waits_for_dead_probe(late: Late) -> bool:
-    """Return True if the only provider of a message has recovered from a hang before MAIL, and awaits its probe."""
-    if late.excess_s >= EXCESS_MAX_S:
-        return False
-    accepting = [provider.name for provider in late.providers if not provider.refuses(late.message.stream)]
-    for fault in late.run.setup.faults:
-        if fault.stage in OPENING and fault.stays_dead and accepting == [fault.provider]:
-            later = [it.since for it in late.run.attempts if it.provider == fault.provider and it.since >= fault.until]
-            until = min([*later, fault.until + PROBE_S])
-            return _explains(late, lambda at, since=fault.until, until=until: since <= at < until, PROBE_S)
-    return False
-
-
 def is_mostly_refused(run: Run, unused: rates.UnusedRate) -> bool:
     """Return True if a backlog has used half of a rate, and most of it is mail that a provider fails in this run."""
     failed = {message.stream for provider in run.setup.providers for message, _ in _list_failures(run, provider)}
@@ -109,7 +91,6 @@ def measure_closed_lag_s(run: Run, providers: list[Provider], since: float, unti
 CAUSES: dict[str, Callable[[Late], bool]] = {
     "a host leaves a burst for one domain unanswered": waits_behind_unanswered_domain,
     "one host refuses a burst, and the next has a low rate": waits_behind_refused_burst,
-    "a probe stays in a dead session": waits_for_dead_probe,
 }
 """The causes of late messages. The first one that applies to a message is counted."""
 OF_UNUSED_RATES: dict[str, Callable[[Run, rates.UnusedRate], bool]] = {
@@ -123,7 +104,6 @@ NEXT_MINUTE = "the end of a backlog waits for the next hidden minute"
 SHARES = {
     "a host leaves a burst for one domain unanswered": 0.1,
     "one host refuses a burst, and the next has a low rate": 0.03,
-    "a probe stays in a dead session": 0.01,
     "much of a backlog is refused or unanswered": 0.02,
     NEXT_MINUTE: 0.01,
 }

@@ -15,7 +15,7 @@ from tests.laws.excuses import IN_BACKLOG, Late, find_excuse
 from tests.laws.laws import LAWS, Comparison, compare, conclude
 from tests.laws.playing import Run
 from tests.laws.rates import list_unused_rates
-from tests.laws.setups import Fault, Habit, Message, Provider, Setup, Stream, Trouble
+from tests.laws.setups import Habit, Message, Provider, Setup, Stream
 
 SHOP = Stream("shop", 0.1, 0, 80)
 NEWS = Stream("news", 4, 10, 20, sender="shop")
@@ -176,31 +176,6 @@ def test_mail_that_was_refused_as_spam_is_no_backlog_of_another_provider(is_refu
     setup = Setup("a", (replace(MAIN, habits=(Habit.FILTERS_SPAM,)), LOW), (stream,))
     attempts = [(offer, at_main(10, 11, OutcomeKind.MESSAGE_REFUSED)) for offer in offers if is_refused]
     assert any(list_unused_rates(write_run(setup, dict.fromkeys(offers, math.inf), attempts))) is not is_refused
-
-
-DEAD_SESSIONS = Fault(Trouble.HANGS, 5, 22, "main", stage="ehlo", stays_dead=True)
-
-
-def write_dead_probe(delay_s=25, fault=DEAD_SESSIONS, others=(), attempts=()):
-    setup = Setup("a", (MAIN, *others), (SHOP, NEWS), (fault,))
-    return write_run(setup, {BURST[0]: 23, LETTER: 20 + delay_s}, [(BURST[0], attempt) for attempt in attempts])
-
-
-def test_a_wait_for_a_dead_probe_is_counted_apart():
-    assert_known(judge_letter(write_dead_probe(), "provider"), "probe")
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        pytest.param({"delay_s": 31}, id="too long"),
-        pytest.param({"fault": replace(DEAD_SESSIONS, stays_dead=False)}, id="the probe is answered"),
-        pytest.param({"others": [Provider("second")]}, id="another host works"),
-        pytest.param({"attempts": [at_main(23, 24, OutcomeKind.ACCEPTED)]}, id="the host is in use again"),
-    ],
-)
-def test_a_wait_that_no_dead_probe_explains_breaks_the_law(changes):
-    assert_broken(judge_letter(write_dead_probe(**changes), "provider"))
 
 
 @pytest.mark.parametrize(("late_count", "holds"), [(1, True), (20, False)])

@@ -3,7 +3,9 @@
 import pytest
 
 from router.decision import OutcomeKind
+from smtp_edge.config.settings import QueueSettings
 from smtp_edge.core.send.attempt import AttemptResult
+from smtp_edge.simulation import Mesh
 from smtp_edge.simulation.smtp.client import ModelledClient
 
 pytestmark = pytest.mark.slow
@@ -89,3 +91,17 @@ def test_a_reload_ends_a_quiet_time(mesh):
     assert mesh.run(135).delivered == 0
     mesh.relays["a"].reload(mesh.relays["a"].settings)
     assert mesh.run(2).delivered == 1
+
+
+@pytest.mark.parametrize("until", [45, 60])
+def test_a_probe_in_a_dead_session_does_not_hide_the_return_of_the_only_host(until):
+    with Mesh(queue=QueueSettings()) as mesh:
+        mesh.host("main")
+        mesh.relay("a", ["main"])
+        mesh.kill("main", at=1)
+        mesh.send("a", "ann@example.org", at=2)
+        mesh.hang("main", "ehlo", delay_s=NEVER_S, since=4, until=until)
+        mesh.restart("main", at=5)
+        assert mesh.run(until + 13).delivered == 1
+        mesh.load("a", 1, since=mesh.now, even=True)
+        assert max(mesh.run(28).ledger.delays(until, until + 40, mesh.now)) < 0.2
