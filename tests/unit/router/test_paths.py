@@ -99,7 +99,7 @@ def test_while_no_link_is_full_each_way_is_a_shortest_path_and_each_exit_has_one
     links = {n: [b for a, b in sorted(pairs) if a == n] + [f"h{n}"] * (n in outer) for n in range(1, 9)}
     graph = nx.DiGraph(pairs)
     graph.add_nodes_from(links)
-    found = build(here=1, links=links).view(CLASS, now=0).list_paths()
+    found = build(here=1, links=links).views.find(CLASS, now=0).list_paths()
     reached = outer & nx.descendants(graph, 1)
     assert {hop for path in found for hop in path.exits} == {host(f"h{n}") for n in reached}
     for path in found:
@@ -118,7 +118,7 @@ def test_ranks_are_the_distances_in_the_whole_graph(pairs: set, outer: set, poor
     poor = {(n, "a" if n == other else other) for n, other in poor}
     graph = nx.DiGraph((it, n, {"weight": 5 if (n, it) in poor else 1}) for n in range(2, 9) for it in links[n])
     expected = {node_id(n): rank for n, rank in nx.single_source_dijkstra_path_length(graph, "a").items() if n != "a"}
-    assert build(here=1, links=links, poor=tuple(poor)).view(CLASS, now=0).compute_ranks() == expected
+    assert build(here=1, links=links, poor=tuple(poor)).views.find(CLASS, now=0).compute_ranks() == expected
 
 
 def test_a_large_database_is_read_in_steps(monkeypatch) -> None:
