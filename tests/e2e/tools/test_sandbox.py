@@ -20,7 +20,7 @@ from tests.support.processes.scene import wait_until
 
 
 def wait_until_gone(info):
-    folder = Path(info["ca_file"]).parents[3]
+    folder = Path(info["ca_file"]).parents[2]
     wait_until(lambda: not list_processes_in(folder) and not folder.exists(), 60, "all is gone")
     assert CliRunner().invoke(cli, ["sandbox", "info", "--timeout=0.1", "--name", info["name"]]).exit_code == 3
     assert "no running sandbox" in call(info["name"], "mail")["error"]
