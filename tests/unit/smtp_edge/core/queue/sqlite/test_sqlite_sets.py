@@ -58,7 +58,7 @@ def find_effect(batches, sets):
         results = [result for batch in batches for result in commit(connection, batch, sets)]
         return (
             Counter(connection.iterdump()),
-            [(item.result, item.totals.deliveries) for item in results],
+            [(item.result, Counter(item.totals.deliveries)) for item in results],
             [sum(getattr(item.totals, name) for item in results) for name in ("entries", "finished", "bytes_stored")],
         )
 
