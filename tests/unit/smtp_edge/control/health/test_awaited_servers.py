@@ -36,3 +36,22 @@ async def test_mail_does_not_keep_its_schedule_when_its_server_is_back(tmp_path,
     if restarts:
         async with Bench(tmp_path, sink, retry_first_s=3600) as bench:
             await until(lambda: bench.counters.relayed == 1)
+
+
+@pytest.mark.parametrize("search", ["count_stuck", "count_repeated", "count_held"])
+async def test_mail_is_woken_if_its_server_returns_during_a_search(tmp_path, monkeypatch, search):
+    monkeypatch.setattr(stuck_mail, "CHECK_S", 0.01)
+    sink = AsksServer()
+    async with Bench(tmp_path, sink, retry_first_s=3600) as bench:
+        count = getattr(bench.store, search)
+
+        async def count_and_recover(*arguments):
+            found = await count(*arguments)
+            sink.is_out = False
+            await sink.route(None)
+            return found
+
+        monkeypatch.setattr(bench.store, search, count_and_recover)
+        show_outages(bench.problems)
+        await bench.acceptor.accept(message())
+        await until(lambda: bench.counters.relayed == 1)
