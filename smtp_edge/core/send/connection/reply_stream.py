@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.runtime.loop_batch import get_loop_batch
-from smtp_edge.core.send.connection.tcp_state import TcpState, read_tcp_state
+from smtp_edge.core.send.connection.tcp_state import TcpState, hold_back_end, read_tcp_state
 from smtp_edge.reply import TEXT_MAX, Reply
 
 LINE_MAX = 4096
@@ -271,6 +271,12 @@ class ReplyStream(asyncio.Protocol):
         """Close the connection at once, and discard the buffered data."""
         self.lost = self.lost or "closed by ourselves"
         self._transport.abort()
+
+    def withdraw(self) -> bool:
+        """Reset the open connection. Return True if the last bytes that were written have not left this machine."""
+        is_withdrawn = hold_back_end(self._transport.get_extra_info("socket"))
+        self.abort()
+        return is_withdrawn
 
     def break_off(self, reason: str) -> None:
         """Abort the connection. Tasks that are reading or draining get ConnectionLost with this reason."""

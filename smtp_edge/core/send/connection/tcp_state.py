@@ -1,4 +1,4 @@
-"""Reads from the kernel how far the data of a TCP connection has come.
+"""Reads from the kernel how far the data of a TCP connection has come, and takes back what has not been sent.
 
 The socket's buffer takes megabytes at once, so a write says nothing about the network. Linux tells what the other end
 has acknowledged (`struct tcp_info` in linux/tcp.h). On other systems, and for Unix sockets, nothing is known.
@@ -8,11 +8,17 @@ import math
 import socket
 import struct
 from typing import Any
+lazy import ctypes
 
 from router.value import value
 
 _TCP_INFO = struct.Struct("2xB21xI92xQ16xII")
 """tcpi_retransmits, tcpi_unacked, tcpi_bytes_acked, tcpi_notsent_bytes and tcpi_min_rtt."""
+UNSENT_MIN_BYTES = 1500
+"""More unsent bytes than this include the end of what was written, even if a last probe sends one more packet."""
+_SO_ATTACH_FILTER = 26
+_DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
+"""The BPF instruction `ret #0`, with which a socket drops all incoming packets (socket(7))."""
 
 
 @value
@@ -29,6 +35,15 @@ class TcpState:
     round_trip_s: float = math.inf
     """The shortest round trip that has been seen."""
 
+    @property
+    def is_end_held_up(self) -> bool:
+        """Whether the last bytes that were written are unsent, and only a packet from the other end can release them.
+
+        That is so while TCP retransmits, and while the other end's window is closed.
+        """
+        awaits_packet = self.retransmissions > 0 or not self.packets_in_network
+        return awaits_packet and self.buffered_bytes > UNSENT_MIN_BYTES
+
 
 def read_tcp_state(connected: Any) -> TcpState:
     """Return the state of a transport's socket, or the defaults if it cannot be read."""
@@ -40,3 +55,18 @@ def read_tcp_state(connected: Any) -> TcpState:
     except OSError, struct.error:
         return TcpState()
     return TcpState(retransmissions, packets, acknowledged_bytes, buffered_bytes, round_trip_us / 1e6)
+
+
+def hold_back_end(connected: Any) -> bool:
+    """Make a socket unusable, and return True if the last bytes that were written will never be sent. Close it next.
+
+    The socket first stops receiving, so that no acknowledgement can release them after the look at its state. Its
+    closing then resets the connection, since the kernel would otherwise go on sending.
+    """
+    instructions = ctypes.create_string_buffer(_DROP_ALL)
+    try:
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connected.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(instructions)))
+    except OSError:
+        return False
+    return read_tcp_state(connected).is_end_held_up

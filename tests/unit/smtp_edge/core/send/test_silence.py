@@ -21,6 +21,7 @@ from tests.unit.smtp_edge.core.send.sending import send_and_wait
 from tests.unit.smtp_edge.core.send.servers import DROP, HANG, Script, smtp_server, smtp_servers
 from tests.unit.smtp_edge.core.send.silences import Listener, shorten_patience
 from tests.unit.smtp_edge.core.send.slow_servers import Slow, slow_server
+from tests.waiting import until
 
 LARGE = BODY + (b"x" * 98 + b"\r\n") * 3000
 LOGIN = {"user": "sue", "password_without_tls": True}
@@ -75,6 +76,38 @@ async def test_a_message_leaves_a_host_that_stops_reading(client: DeliveryClient
     async with slow_server(Slow(block_s=60)) as port:
         result = await send(client, build_target(HOST, "127.0.0.1", port), listener, LARGE * 40)
     assert (result.kind, listener.steps) == (OutcomeKind.TIMEOUT, {(Step.MAIL_DATA, True)})
+
+
+@pytest.mark.parametrize("ending", ["leaves", "host is down", "node stops"])
+async def test_a_dot_that_is_held_up_in_the_socket_is_taken_back(client: DeliveryClient, ending: str) -> None:
+    listener = Listener(stays=0 if ending == "leaves" else 10**6)
+    loop = asyncio.get_running_loop()
+    with socket.socket() as server:
+        server.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        server.bind(("127.0.0.1", 0))
+        server.listen()
+        server.setblocking(False)
+        where = build_target(HOST, *server.getsockname())
+        attempt = asyncio.create_task(send(client, where, listener, LARGE[:30_000] + b"\r\n"))
+        session, _ = await loop.sock_accept(server)
+    with session:
+        for reply in (b"220 hello\r\n", b"250 ok\r\n", b"250 ok\r\n", b"250 ok\r\n"):
+            await loop.sock_sendall(session, reply)
+            await loop.sock_recv(session, 1000)
+        await loop.sock_sendall(session, b"354 go on\r\n")
+        await until(lambda: (Step.MAIL_DATA, True) in listener.steps)
+        if ending == "host is down":
+            client.forget(HOST)
+        if ending == "node stops":
+            client.give_up_verdicts("stopped")
+        assert (await attempt).kind is (OutcomeKind.TIMEOUT if ending == "leaves" else OutcomeKind.DISCONNECTED)
+        with pytest.raises(ConnectionResetError):
+            await read_all(session)
+
+
+async def read_all(session: socket.socket) -> None:
+    while await asyncio.get_running_loop().sock_recv(session, 65536):
+        pass
 
 
 @pytest.mark.parametrize("keyword", ["PIPELINING", "CHUNKING"])
