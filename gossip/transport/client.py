@@ -87,6 +87,11 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.use_local_subchannel_pool", 1),
 ]
 """The gRPC options of both client and server."""
+IDLE_S = 10
+"""A channel drops its connection after one to two such times without a call, and dials again for the next one.
+
+A firewall may forget an idle connection without telling either end, and some do so after 30 seconds.
+"""
 SILENCE_OPTIONS = {"grpc.server_handshake_timeout_ms": 20_000, "grpc.max_connection_idle_ms": 60_000}
 """The options with which a server closes a connection that has no call. By default it would stay open for hours."""
 WINDOW_OPTIONS = {"grpc.http2.bdp_probe": 0, "grpc.http2.lookahead_bytes": 1024 * 1024}
@@ -150,7 +155,11 @@ def open_channel(
     A member chooses the address that it advertises, so gRPC must not read a scheme such as `unix:` in it.
     """
     credentials = grpc.ssl_channel_credentials(identity.ca_pem, identity.key_pem, identity.certificate_pem)
-    own = {"grpc.ssl_target_name_override": server_name(node), "grpc.max_receive_message_length": receive_bytes_max}
+    own = {
+        "grpc.ssl_target_name_override": server_name(node),
+        "grpc.max_receive_message_length": receive_bytes_max,
+        "grpc.client_idle_timeout_ms": IDLE_S * 1000,
+    }
     target = str(address) if isinstance(address, EntranceAddress) else f"dns:///{address}"
     return grpc.aio.secure_channel(
         target, credentials, options=list({**dict(OPTIONS), **own, **(options or {})}.items())

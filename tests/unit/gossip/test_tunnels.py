@@ -115,6 +115,20 @@ async def test_the_target_sees_the_certificate_of_the_caller(tmp_path, authority
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 3])
+async def test_an_idle_channel_dials_again_for_its_next_call(tmp_path, authority, monkeypatch, count):
+    monkeypatch.setattr("gossip.transport.client.IDLE_S", 1)
+    async with open_chain(tmp_path, authority, count) as (first, *_, last):
+        node_id = last.identity.node_id
+        address = await first.service.find_address(node_id, last.address)
+        async with first.service.open_channel(node_id, address) as channel:
+            who = channel.unary_unary("/Test/Who")
+            assert await who(b"", timeout=LIMIT_S) == b"n0"
+            await until(lambda: channel.get_state() is grpc.ChannelConnectivity.IDLE, limit_s=30)
+            assert await who(b"", timeout=LIMIT_S) == b"n0"
+
+
+@pytest.mark.slow
 async def test_a_tunnel_is_used_only_after_a_direct_dial_has_failed(tmp_path, authority):
     async with open_chain(tmp_path, authority) as (first, middle, last):
         publish(first, no_direct_link=())

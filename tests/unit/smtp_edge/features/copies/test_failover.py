@@ -960,6 +960,22 @@ def test_an_idle_owner_gives_up_an_unreachable_keeper_before_mail_comes(build, n
     assert site.mesh.run(1).accepted == 1
 
 
+def test_the_stream_to_a_keeper_is_never_idle_for_half_a_minute(build, monkeypatch) -> None:
+    site = build("abc")
+    site.keeper_of("a")
+    times = []
+    add = Feed.add
+
+    def note_time(feed, changes):
+        times.append(site.mesh.now)
+        add(feed, changes)
+
+    site.mesh.run(5)
+    monkeypatch.setattr(Feed, "add", note_time)
+    site.mesh.run(25)
+    assert 3 <= len(times) <= 6
+
+
 @pytest.mark.parametrize(("wanted", "zones"), [("other", "xxyx"), ("same", "xyxy")])
 def test_copies_move_to_the_preferred_zone_whenever_it_has_a_relay(build, monkeypatch, wanted, zones) -> None:
     zone_of = dict(zip("abcd", zones, strict=True))
