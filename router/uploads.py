@@ -49,6 +49,8 @@ class Upload:
     """When the upload began, or last made progress."""
     is_read_slowly: bool = False
     """Whether the next hop has closed its TCP window, so that the rest waits for the hop and not for the line."""
+    concurrent_bytes: int = 0
+    """The largest size that the running uploads of its link have had together since it began."""
 
 
 @value

@@ -10,6 +10,9 @@ for a narrow line.
 
 A host may limit each connection's rate, and so does a network that loses packets. So a full line now and then gets
 twice as many uploads, and keeps them if they add bytes.
+
+A bandwidth may be that of a bad moment, and a line that large mail avoids gets no new sample. So an idle line counts as
+unknown after a while, which gets it a message as a test. That while is short after a dip, and grows with each test.
 """
 
 import math
@@ -47,7 +50,11 @@ QUEUEING_SHARE_MIN = 0.8
 WIDER_FACTOR = 2.5
 """The bandwidth is unknown again if this many times as much passes. Acknowledgements come in lumps after a loss."""
 BANDWIDTH_KEPT_S = 600.0
-"""A bandwidth is forgotten this long after its last sample, because a line that large mail avoids gets no new one."""
+"""A bandwidth is forgotten this long after its last sample."""
+DIP_S = 5.0
+"""A line whose bandwidth has halved is tested after this time. With more, it stays unused for longer after a dip."""
+TRUSTED_FACTOR = 12
+"""Any other result makes that time so many times as long. With less, more mail tests a line that stays narrow."""
 MOVING_S = 2.0
 """A line counts as moving for this long after a queueing upload has made progress."""
 JUST_MOVED_S = 0.4
@@ -57,6 +64,11 @@ TRIAL_GAIN_MIN = 0.75
 """More connections add bytes if each keeps this share of the rate that each had before."""
 TRIAL_PAUSE_S = 60.0
 """The pause after more uploads have last added none. With less, more large messages share a narrow line."""
+PROXY_ROUND_TRIP_S = 0.002
+"""A host with a shorter round trip may be a proxy, which acknowledges data at once and has the real line behind it."""
+HIDDEN_BYTES_PER_S = 50_000
+"""Such a line is taken to carry this much. With a lower value, large mail waits longer at a near host that hangs."""
+HIDDEN_MAX_S = 300.0
 THROUGHPUT_TAU_S = 4.0
 """The time constant of the bytes a second that a link has lately carried."""
 
@@ -128,6 +140,10 @@ class Line:
     """The sum of the bytes in `uploads` for each size class."""
     _proven_bytes_per_s: float = 0.0
     """The highest rate that has been seen while the bandwidth was unknown."""
+    _trusted_s: float = DIP_S
+    """For how long after `measured_at` the line needs no test."""
+    _peak_bytes_per_s: float = 0.0
+    """The highest bandwidth since just before the last test."""
     _is_slow: bool = False
     """Whether the last report had an upload that is queueing or is read slowly."""
     _is_read_slowly: bool = False
@@ -185,8 +201,16 @@ class Line:
         return sum(upload.size_class > size_class and upload.unsent_bytes > 0 for upload in self.uploads)
 
     def describe_load(self, now: float) -> LineLoad | None:
-        """Return the bandwidth with the bytes that wait for it, or None if it is not known."""
-        return LineLoad(self.bandwidth, tuple(self._waiting_bytes), self._count_spare(now)) if self.bandwidth else None
+        """Return the bandwidth with the bytes that wait for it, or None if it is not known or its test is due."""
+        if not self.bandwidth or (self._is_test_due(now) and not self.uploads):
+            return None
+        return LineLoad(self.bandwidth, tuple(self._waiting_bytes), self._count_spare(now))
+
+    def estimate_hidden_s(self, upload: Upload) -> float:
+        """Return for how long an upload that seems to have passed may still be on a line behind a proxy."""
+        if self.bandwidth or self.round_trip_s > PROXY_ROUND_TRIP_S:
+            return 0.0
+        return min(HIDDEN_MAX_S, upload.concurrent_bytes / HIDDEN_BYTES_PER_S)
 
     def estimate_throughput(self, now: float) -> float:
         """Return the bytes of mail a second that the link has lately carried."""
@@ -202,6 +226,9 @@ class Line:
         upload = Upload(size_bytes, classify_size(size_bytes), unsent_bytes=size_bytes, moved_at=now)
         self.uploads[upload] = size_bytes
         self._waiting_bytes[upload.size_class] += size_bytes
+        total_bytes = sum(running.size_bytes for running in self.uploads)
+        for running in self.uploads:
+            running.concurrent_bytes = max(running.concurrent_bytes, total_bytes)
         return upload
 
     def end(self, upload: Upload, now: float, *, is_accepted: bool) -> None:
@@ -253,6 +280,9 @@ class Line:
     @property
     def _is_over_allowance(self) -> bool:
         return self.waiting_bytes > self.allowance_bytes
+
+    def _is_test_due(self, now: float) -> bool:
+        return now - self.measured_at > self._trusted_s
 
     def _count_spare(self, now: float) -> int:
         return self._parallelism.count_allowed(now) - 1
@@ -314,7 +344,13 @@ class Line:
         if not sample.passed_bytes or sample.queueing_s < QUEUEING_SHARE_MIN * sample.duration_s:
             return
         bytes_per_s = sample.passed_bytes / sample.duration_s
+        if self._is_test_due(now):
+            self._peak_bytes_per_s = self._proven_bytes_per_s
+            self._trusted_s = min(BANDWIDTH_KEPT_S, TRUSTED_FACTOR * self._trusted_s)
         self.bandwidth += (bytes_per_s - self.bandwidth) * (SAMPLE_WEIGHT if self.bandwidth else 1.0)
+        self._peak_bytes_per_s = max(self._peak_bytes_per_s, self.bandwidth)
+        if self.bandwidth < self._peak_bytes_per_s / 2:
+            self._trusted_s = DIP_S
         self._proven_bytes_per_s = self.bandwidth
         self.measured_at = now
         self._parallelism.observe(sample.upload_s / sample.queueing_s, bytes_per_s, now)

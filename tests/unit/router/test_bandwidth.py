@@ -149,3 +149,35 @@ def test_a_full_line_is_not_a_failing_one(bytes_per_s, waited_s, state):
     network.run(2)
     link.record(AttemptOutcome(hop, OutcomeKind.CONNECT_FAILED, began=network.now - waited_s), network.now)
     assert link.breaker.state is state
+
+
+def measure_trusted_s(network):
+    """Send one message, and return for how many idle seconds its result then keeps mail from the line."""
+    network.begin(4 * network.bytes_per_s)
+    while network.line.uploads:
+        network.run(TICK_S)
+    ended_at = network.now
+    while network.line.describe_load(network.now) is not None:
+        network.now += 1
+    return network.now - ended_at
+
+
+def test_a_line_that_stays_narrow_is_tested_ever_more_rarely():
+    network = Network(100_000)
+    assert [measure_trusted_s(network) for _ in range(3)] == pytest.approx([60, 600, 600], abs=1.5)
+
+
+def test_a_line_is_tested_again_soon_after_a_dip():
+    network = Network(1_000_000)
+    assert [measure_trusted_s(network) for _ in range(3)][-1] > 500
+    network.bytes_per_s = 250_000
+    assert [measure_trusted_s(network) for _ in range(2)] == pytest.approx([5, 60], abs=1.5)
+
+
+@pytest.mark.parametrize(("round_trip_s", "hidden_s"), [(0.0001, 20), (0.02, 0)])
+def test_only_a_near_host_may_hide_a_line_which_all_uploads_share(round_trip_s, hidden_s):
+    network = Network(1000 * MB, round_trip_s=round_trip_s)
+    first = network.begin(400_000)
+    network.begin(600_000)
+    network.run(TICK_S)
+    assert network.line.estimate_hidden_s(first) == hidden_s

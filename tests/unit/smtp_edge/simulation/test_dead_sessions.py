@@ -150,6 +150,16 @@ def test_a_used_up_session_is_replaced_and_teaches_no_rate(mesh):
     assert mesh.delay_s(100) < 0.1
 
 
+@pytest.mark.parametrize(("size_bytes", "doubled"), [(400_000, 0), (2000, 2)])
+def test_large_mail_may_be_on_its_way_behind_a_near_host(mesh, size_bytes, doubled):
+    declare(mesh, has_backup=True, resend_after_s=10)
+    mesh.way("a", "main", latency_s=0.0001)
+    mesh.hang("main", "dot", delay_s=20, since=BEGINS, until=8, keeps=True)
+    for _ in range(2):
+        mesh.send("a", "ann@codes.example", size_bytes=size_bytes, at=5)
+    assert (mesh.run(30).doubled, mesh.queued) == (doubled, 0)
+
+
 def test_a_code_that_is_caught_after_its_dot_is_sent_again_and_other_mail_is_not(mesh):
     declare(mesh, has_backup=True, resend_after_s=10)
     hang_for_good(mesh, "dot", 100, keeps=True)
