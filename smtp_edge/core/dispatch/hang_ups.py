@@ -50,6 +50,21 @@ class Change(NamedTuple):
     is_promising: bool
 
 
+class Closing(NamedTuple):
+    """A session that a host has ended at the RCPT of one address."""
+
+    address: str
+    queue_id: str
+    host_accepted_at: float
+    """When the host had last accepted any mail."""
+
+    def repeats(self, earlier: Closing | None) -> bool:
+        """Return True if the last session has ended alike for another message, so that this one shows nothing new."""
+        if earlier is None or earlier.queue_id == self.queue_id:
+            return False
+        return earlier.address == self.address and earlier.host_accepted_at == self.host_accepted_at
+
+
 def list_offered(note: HangUpNote | None, hop_id: str, recipients: Sequence[Recipient]) -> Sequence[Recipient]:
     """Return those of a delivery's recipients that its next transaction at a hop may have, in their order."""
     if note is None or hop_id not in note.hop_ids:

@@ -342,6 +342,17 @@ async def test_421_for_a_single_address_counts_against_the_host_only_until_it_ta
     assert kinds[-1] is OutcomeKind.MESSAGE_REFUSED
 
 
+async def test_further_messages_for_an_address_that_gets_421_do_not_count_against_the_host(tmp_path):
+    host = Host(lambda session: CLOSING if session.address.startswith("poison") else "")
+    async with relay_to(tmp_path, host) as bench:
+        kinds = {}
+        bench.context.hooks.attempted.append(lambda _hop, claim, result: kinds.setdefault(claim.key, result.kind))
+        for count in range(1, 5):
+            await bench.acceptor.accept(message(*name_people("p"), sender=SENDER))
+            await until(lambda count=count: len(kinds) == count)
+    assert list(kinds.values()) == [OutcomeKind.HOP_TEMPFAIL, *[OutcomeKind.MESSAGE_REFUSED] * 3]
+
+
 async def test_a_list_of_only_dead_addresses_bounces_after_an_hour(tmp_path, monkeypatch):
     host = Host(after_errors(20))
     async with relay_to(tmp_path, host) as bench:
