@@ -5,7 +5,7 @@ ones too. So it never opens for a node that dials every second. Such a firewall 
 return the quick probes find within a second. They therefore go on, apart from a few *quiet times*:
 
     a quiet time begins                                          because
-    after `FIRST_AFTER_S` of failures, and then every `GAP_S`    most restarts are over by then
+    after `FIRST_AFTER_S` of failures, and then at growing gaps  most restarts are over by then
     when another node begins one                                 the two may share an address
     when connections fail again just after one                   the first connections have closed the firewall again
 """
@@ -17,8 +17,11 @@ QUIET_S = 40.0
 """The length of a quiet time. It outlasts the 30 seconds of ufw, also for nodes that begin a little later."""
 FIRST_AFTER_S = 120.0
 """With a lower value, more hosts return during a quiet time, and are found late."""
-GAP_S = 600.0
-"""The time between two quiet times of one outage. With a higher value, a firewall stays closed for longer."""
+GAP_MAX_S = 600.0
+"""A gap is as long as the outage was before the last quiet time, up to this time.
+
+With a higher value, a firewall stays closed for longer.
+"""
 JOIN_AFTER_S = 50.0
 """A node follows another only after failing for this long, because that one may have an older fault of its own.
 
@@ -38,7 +41,8 @@ class QuietTimes:
     def note_failure(self, failing_since: float, now: float) -> None:
         """Begin a quiet time if one is due."""
         if failing_since < self.until:
-            due_at = self.until + GAP_S
+            gap_s = max(FIRST_AFTER_S, self.until - QUIET_S - failing_since)
+            due_at = self.until + min(GAP_MAX_S, gap_s)
         elif failing_since < self.until + RELAPSE_S:
             due_at = now
         else:

@@ -15,13 +15,13 @@ def list_beginnings(quiet: QuietTimes, since: int, until: int) -> list[float]:
     return beginnings
 
 
-def test_quiet_times_begin_after_two_minutes_and_are_then_ten_minutes_apart() -> None:
-    assert list_beginnings(QuietTimes(), 0, 1500) == [120, 760, 1400]
+def test_quiet_times_begin_after_two_minutes_and_become_rarer() -> None:
+    assert list_beginnings(QuietTimes(), 0, 2000) == [120, 280, 600, 1240, 1880]
 
 
 @pytest.mark.parametrize(("since", "beginning"), [(162, 162), (180, 300)])
 def test_only_a_failure_just_after_a_quiet_time_begins_another_at_once(since: int, beginning: int) -> None:
-    assert list_beginnings(QuietTimes(until=160), since, 400) == [beginning]
+    assert list_beginnings(QuietTimes(until=160), since, 310) == [beginning]
 
 
 @pytest.mark.parametrize(("failing_since", "until"), [(60, 160), (75, 0)])
