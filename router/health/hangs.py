@@ -18,7 +18,8 @@ cause.
 An attempt tells about its hop only as far as its domain cannot explain it. So an ejection that rests on the mail of one
 domain applies only to that domain. The first message for another one decides: if it is answered, the hop is cleared,
 and if not, the ejection applies to all mail. A relay whose mail all goes to one domain thus leaves its host as any
-other does. Each domain with unanswered mail also has a detector of its own (`router.health.silent_domains`).
+other does. A hop that has answered no mail since it was down gets no such benefit of the doubt. Each domain with
+unanswered mail also has a detector of its own (`router.health.silent_domains`).
 
 `router.choice.views.gate` keeps mail from an ejected hop only while the mail has another one. A smart host that hangs
 between MAIL and the final dot still gets each new message at once, because the unanswered mail may be the cause.

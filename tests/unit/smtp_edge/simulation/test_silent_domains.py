@@ -57,6 +57,19 @@ def test_a_node_that_has_only_heard_of_the_silence_keeps_the_host_too(mesh, exit
     assert measure_resets_s(mesh, "c", since=17) < 1.5
 
 
+def test_a_host_that_returns_and_hangs_is_not_excused_by_the_domain_of_its_first_mail(mesh):
+    mesh.host("main")
+    mesh.host("backup", backup=True)
+    mesh.relay("a", ["main", "backup"])
+    mesh.run(1).kill("main")
+    mesh.send("a", "first@example.org", at=2)
+    mesh.hang("main", "mail", since=3)
+    mesh.run(2).restart("main")
+    send_reports(mesh, "a", 3)
+    mesh.send("a", "ann@example.org", at=16)
+    assert mesh.run(14).queued == 0
+
+
 def test_a_second_domain_ejects_the_host_for_all_mail(mesh):
     mesh.host("main")
     mesh.host("backup", backup=True)
