@@ -74,6 +74,10 @@ class QueueIds:
         They change every 15 seconds.
         """
 
+    def is_own(self, queue_id: str) -> bool:
+        """Return True if this process has generated an id."""
+        return queue_id.endswith(self._suffix)
+
     def new(self, at: datetime) -> str:
         """Return a new id of 16 letters and digits for a message that is stored at the aware time `at`."""
         at_us = to_us(at) - _EPOCH_US

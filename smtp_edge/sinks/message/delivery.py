@@ -29,6 +29,8 @@ class Delivery:
     """The Received header that this node adds, in dot-stuffed form."""
     _sources: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False)
     """The addresses of the client that have led to each recipient, if sinks have changed any."""
+    may_be_repeat: bool = True
+    """False if no sink of any node can have had the message for these recipients, even just before a crash."""
 
     @property
     def origin(self) -> Origin:

@@ -10,4 +10,5 @@ last_turns       when mail that keeps being deferred gives way to its sender's o
 choice           the answers about a delivery, which `choosers` and `sink_chooser` give
 next_hop         the request for a route
 attempts         the attempts that are under way, and `sink_delivery` for those that go to a sink
+sink_repeats     whether a sink may have had a message before
 """

@@ -51,7 +51,7 @@ there is no other exit, each message gets its attempt.
 
 
 async def deliver(
-    chain: SinkChain, name: str, claim: Claim, now: Callable[[], float] = time.monotonic
+    chain: SinkChain, name: str, claim: Claim, now: Callable[[], float] = time.monotonic, *, may_be_repeat: bool = True
 ) -> AttemptResult:
     """Make one attempt to deliver a message through the sink that is configured as `name`. Raises MailDataLost."""
     chain.acquire()
@@ -60,7 +60,7 @@ async def deliver(
         if configured is None:
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason=f"{name}: {ABSENT}")
         with answering(claim.entry.generation):
-            return await _deliver(configured, claim, now)
+            return await _deliver(configured, claim, now, may_be_repeat=may_be_repeat)
     finally:
         chain.release()
 
@@ -100,10 +100,12 @@ def _readdress(configured: ConfiguredSink, envelope: Envelope, seen: Sequence[Re
     return replace(envelope, sender=sender, recipients=recipients, smtputf8=envelope.smtputf8 or not is_ascii)
 
 
-async def _deliver(configured: ConfiguredSink, claim: Claim, now: Callable[[], float]) -> AttemptResult:
+async def _deliver(
+    configured: ConfiguredSink, claim: Claim, now: Callable[[], float], *, may_be_repeat: bool
+) -> AttemptResult:
     """Call a sink for those recipients of a delivery that its rule selects."""
     began = now()
-    delivery = _describe(claim, await Content.load(claim.entry.data))
+    delivery = _describe(claim, await Content.load(claim.entry.data), may_be_repeat=may_be_repeat)
     recipients = _select(configured, delivery)
     answers: dict[Recipient, Answer] = dict.fromkeys(claim.delivery.recipients, LEFT_OUT)
     if recipients:
@@ -130,7 +132,7 @@ async def _deliver(configured: ConfiguredSink, claim: Claim, now: Callable[[], f
     )
 
 
-def _describe(claim: Claim, content: Content) -> Delivery:
+def _describe(claim: Claim, content: Content, *, may_be_repeat: bool) -> Delivery:
     """Build the `Delivery` object that a delivery sink is given for a queued message."""
     entry = claim.entry
     delivery = claim.delivery
@@ -144,6 +146,7 @@ def _describe(claim: Claim, content: Content) -> Delivery:
         content,
         entry.received_field,
         entry.original.trace_back() if entry.original else {},
+        may_be_repeat,
     )
 
 

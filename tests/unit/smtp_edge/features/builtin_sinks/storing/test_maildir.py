@@ -23,6 +23,7 @@ from smtp_edge.features.builtin_sinks import local_copy
 from smtp_edge.features.builtin_sinks.maildir import files as maildir_files
 from smtp_edge.features.builtin_sinks.maildir.names import MailboxFolder, MailboxLayout, folder_name
 from smtp_edge.features.builtin_sinks.maildir.sink import Maildir
+from smtp_edge.features.builtin_sinks.maildir.usage import Usage
 from smtp_edge.sinks.api import TempFail
 from smtp_edge.sinks.testing import ask
 from tests.support.parts.closed_folder import closed_folder
@@ -302,6 +303,48 @@ async def test_one_is_over_quota_and_one_is_fine(shelf: MaildirShelf, policy: st
     (trash / "1.old:2,T").unlink()
     assert await codes(sink, await delivery_of(ANN, BOB)) == [250, 250]
     assert [len(await shelf.mails(name)) for name in (ANN, BOB)] == [1, 1]
+
+
+@pytest.mark.parametrize("quota_bytes", [0, 10**9])
+async def test_new_mail_does_not_read_the_mailbox(shelf, monkeypatch, quota_bytes):
+    sink = Maildir(str(shelf.root), quota_bytes=quota_bytes)
+    old = shelf.root / "box.test" / "ann" / "cur"
+    old.mkdir()
+    for number in range(50):
+        (old / f"{number}.old:2,S").touch()
+    await codes(sink, await delivery_of(ANN, key="first"))
+    listed = []
+    monkeypatch.setattr(os, "listdir", lambda path: listed.append(path) or [])
+    for number in range(4):
+        assert await codes(sink, replace(await delivery_of(ANN, key=str(number)), may_be_repeat=False)) == [250]
+    assert listed == []
+
+
+def test_usage_counts_own_mail_between_measurements_and_refuses_only_after_a_new_one(tmp_path):
+    (tmp_path / "cur").mkdir()
+    for number in range(100):
+        (tmp_path / "cur" / str(number)).write_bytes(b"x" * 10)
+    (tmp_path / "new").mkdir()
+    usage = Usage(tmp_path)
+    for name in "ab":
+        assert usage.admit(400, 2000)
+        (tmp_path / "new" / name).write_bytes(b"x" * 400)
+    assert not usage.admit(400, 2000)
+    (tmp_path / "new" / "a").unlink()
+    assert usage.admit(400, 2000)
+
+
+def test_usage_reads_only_directories_that_have_changed(tmp_path, monkeypatch):
+    (tmp_path / "cur").mkdir()
+    (tmp_path / "cur" / "old").write_bytes(b"x" * 900)
+    os.utime(tmp_path / "cur", (1, 1))
+    usage = Usage(tmp_path)
+    assert not usage.admit(200, 1000)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "lstat", None)
+        assert not usage.admit(200, 1000)
+    (tmp_path / "cur" / "old").unlink()
+    assert usage.admit(200, 1000)
 
 
 async def test_mail_that_filled_the_mailbox_is_still_delivered_when_asked_again(shelf: MaildirShelf) -> None:
