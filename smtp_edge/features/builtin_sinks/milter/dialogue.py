@@ -120,9 +120,11 @@ class Dialogue:
 
     def __init__(self, offered: MilterAction) -> None:
         self._offered = offered
-        self._steps = MilterStep(0)
+        self._unwanted: set[MilterCommand] = set()
+        self._unanswered: set[MilterCommand] = set()
+        self.leading_space = False
+        """True if header values that are exchanged with the milter include the space after the colon."""
         self._macros = dict(USUAL)
-        self._body_skipped = False
         self._changed_bytes = 0
         self.changes: list[Modification] = []
         """The filter's changes in order, except for a new body. Emptied if the message is refused or discarded."""
@@ -131,11 +133,8 @@ class Dialogue:
         self.verdict: Verdict | None = None
         self.ended = False
         """True once the filter has given its final answer."""
-
-    @property
-    def leading_space(self) -> bool:
-        """True if header values that are exchanged with the milter include the space after the colon."""
-        return bool(self._steps & MilterStep.LEADING_SPACE)
+        self.may_continue = False
+        """True if that answer came at the end of the message, and the filter takes further ones of this client."""
 
     def agree(self, answer: Answer) -> None:
         """Process the filter's answer to option negotiation, keeping what both sides support. Raises MilterError."""
@@ -144,18 +143,19 @@ class Dialogue:
         if not VERSION_MIN <= answer.version <= VERSION:
             raise MilterError(f"version {answer.version} of the protocol")
         self._offered &= answer.actions
-        self._steps = answer.steps & STEPS
+        steps = answer.steps & STEPS
+        self._unwanted = {command for command, step in UNWANTED.items() if step in steps}
+        self._unanswered = {command for command, step in UNANSWERED.items() if step in steps}
+        self.leading_space = MilterStep.LEADING_SPACE in steps
         self._macros.update(answer.macros)
 
     def wants(self, command: MilterCommand) -> bool:
         """Return True if `command` should be sent to the filter now."""
-        if self.ended or (command is MilterCommand.BODY and self._body_skipped):
-            return False
-        return not self._steps & UNWANTED.get(command, MilterStep(0))
+        return not self.ended and command not in self._unwanted
 
     def answers(self, command: MilterCommand) -> bool:
         """Return True if the filter sends an answer to `command`."""
-        return not self._steps & UNANSWERED.get(command, MilterStep(0))
+        return command not in self._unanswered
 
     def build(self, command: MilterCommand, payload: bytes, known: Mapping[str, str]) -> bytes:
         """Encode a command, preceded by the macros for its stage. `known` supplies the macros' values."""
@@ -169,6 +169,8 @@ class Dialogue:
     def take_answer(self, command: MilterCommand, answer: Answer) -> bool:
         """Process the filter's answer to a command. Return False if more answers to that command follow."""
         match answer:
+            case Plain.CONTINUE if command is MilterCommand.HEADER:  # by far the most frequent
+                return True
             case Plain.PROGRESS:
                 return False
             case Options():
@@ -188,8 +190,9 @@ class Dialogue:
         if answer is Plain.SKIP:
             if command is not MilterCommand.BODY:
                 raise MilterError("SKIP outside the body")
-            self._body_skipped = True
+            self._unwanted.add(command)
         self.ended = self.verdict is not None or answer is Plain.ACCEPT or command is MilterCommand.END
+        self.may_continue = command is MilterCommand.END and not isinstance(self.verdict, Disconnect)
         if self.verdict is not None:
             self.changes = []
             self.new_body_bytes = None

@@ -1,8 +1,9 @@
 """The `milter` sink, which passes mail to filters made for Sendmail and Postfix, such as opendkim and rspamd.
 
-The sink uses milter protocol version 6. Once a whole message has arrived, the sink opens a new connection to the filter
-and replays the session: client, HELO, envelope, header and body. The sink's rule can therefore select recipients, and
-clients that send no message cost the filter nothing. This design has these consequences:
+The sink uses milter protocol version 6. Once a whole message has arrived, the sink connects to the filter and replays
+the session: client, HELO, envelope, header and body. Further messages of that session follow on the same connection.
+The sink's rule can therefore select recipients, and clients that send no message cost the filter nothing. This design
+has these consequences:
 
 - If the filter refuses the client or one recipient, the whole message is refused, because there is only one reply.
 - If the filter is down, hangs, answers wrongly or replaces a protected body, the message stays unchanged.
@@ -19,15 +20,17 @@ import io
 import math
 import secrets
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import IO, Literal
 
 import structlog
 
 from smtp_edge import __version__
+from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.chunks import regroup
-from smtp_edge.features.builtin_sinks.milter.connection import MilterConnection, connect, parse_address
+from smtp_edge.features.builtin_sinks.milter.connection import IdleConnections, MilterConnection, parse_address
 from smtp_edge.features.builtin_sinks.milter.dialogue import Dialogue
 from smtp_edge.features.builtin_sinks.milter.edits import apply_body, apply_changes
 from smtp_edge.features.builtin_sinks.milter.macros import (
@@ -47,6 +50,7 @@ from smtp_edge.features.builtin_sinks.milter.wire import (
     build_connect,
     build_options,
     build_texts,
+    encode,
 )
 from smtp_edge.sinks.api import Message, OutsideServer, Quarantine, Sink, Verdict, offload
 from smtp_edge.sinks.message.fields import make_field
@@ -85,6 +89,11 @@ class Milter(Sink):
         self.signs = signs
         self.owns = tuple(owns)
         self._signed = signed
+        self._idle = IdleConnections()
+
+    async def stop(self) -> None:
+        """Close the idle connections."""
+        self._idle.close()
 
     async def data(self, message: Message) -> Verdict | None:
         """Send the message to the filter, apply its changes, and return its verdict.
@@ -94,9 +103,7 @@ class Milter(Sink):
         """
         message_id = secrets.token_hex(6)
         with tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX) as new_body:
-            async with self._server.call(), connect(self._server, self._address) as filter_:
-                session = MilterSession(filter_, new_body)
-                await session.negotiate()
+            async with self._server.call(), self._open_session(message.client, new_body) as session:
                 await session.tell(message, message_id, self.node.hostname)
             dialogue = session.dialogue
             apply_changes(message, dialogue.changes, leading_space=dialogue.leading_space)
@@ -112,8 +119,24 @@ class Milter(Sink):
         return verdict
 
     async def _probe(self) -> None:
-        async with connect(self._server, self._address) as filter_:
-            await MilterSession(filter_, io.BytesIO()).negotiate()
+        async with self._open_session(Client(""), io.BytesIO()):
+            pass
+
+    @asynccontextmanager
+    async def _open_session(self, client: Client, new_body: IO[bytes]) -> AsyncIterator[MilterSession]:
+        """Yield a negotiated session, on the client's last connection if that is open. Raises OSError, MilterError."""
+        connection = self._idle.take(client) or MilterConnection(*await self._server.open_stream(self._address))
+        session = MilterSession(connection, new_body)
+        try:
+            await session.negotiate()
+            yield session
+        except BaseException:
+            connection.abort()
+            raise
+        if session.dialogue.may_continue:
+            self._idle.keep(client, connection)
+        else:
+            connection.quit()
 
 
 def _hold(dialogue: Dialogue) -> Quarantine | None:
@@ -130,22 +153,28 @@ class MilterSession:
     def __init__(self, connection: MilterConnection, new_body: IO[bytes]) -> None:
         self._connection = connection
         self._new_body = new_body
+        self._knows_client = connection.options is not None
         self.dialogue = Dialogue(OFFERED)
 
     async def negotiate(self) -> None:
         """Negotiate the protocol options with the filter. Call this first. Raises MilterError."""
-        await self._connection.send(build_options(OFFERED))
-        self.dialogue.agree(await self._connection.receive())
+        connection = self._connection
+        if connection.options is None:
+            await connection.send(build_options(OFFERED))
+            connection.options = await connection.receive()
+        self.dialogue.agree(connection.options)
 
     async def tell(self, message: Message, message_id: str, hostname: str) -> None:
         """Send the client's details, the envelope, the header and the body to the filter. Raises MilterError."""
         client = message.client
         envelope = message.envelope
         macros = known_macros(client, envelope, message_id, hostname, f"smtpmesh {__version__}")
-        await self._send_command(
-            MilterCommand.CONNECT, build_connect(client_name(client), client.address, client.port), macros
-        )
-        await self._send_command(MilterCommand.HELO, build_texts(client.helo), macros)
+        if self._knows_client:
+            await self._connection.send(encode(MilterCommand.ABORT))  # as Postfix does after each message
+        else:
+            payload = build_connect(client_name(client), client.address, client.port)
+            await self._send_command(MilterCommand.CONNECT, payload, macros)
+            await self._send_command(MilterCommand.HELO, build_texts(client.helo), macros)
         parameters = sender_parameters(envelope, message.size_bytes)
         await self._send_command(MilterCommand.MAIL, build_texts(f"<{envelope.sender}>", *parameters), macros)
         for recipient in envelope.recipients:

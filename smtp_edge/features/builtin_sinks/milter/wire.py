@@ -43,7 +43,11 @@ class MilterCommand(enum.Enum):
     BODY = b"B"
     END = b"E"
     """Marks the end of the message."""
+    ABORT = b"A"
+    """Tells the filter to forget the message, but not the client."""
     QUIT = b"Q"
+
+    __hash__ = object.__hash__  # that of Enum is Python code, and is called several times for each header field
 
 
 class MilterAction(enum.IntFlag):
@@ -266,8 +270,8 @@ def build_options(actions: MilterAction) -> bytes:
 
 def build_texts(*texts: str | bytes) -> bytes:
     """Build a payload of NUL-terminated strings. A string that contains a NUL is cut off there."""
-    raw = (text if isinstance(text, bytes) else text.encode("utf-8", "surrogateescape") for text in texts)
-    return b"".join(text.partition(b"\0")[0] + b"\0" for text in raw)
+    raw = [text if isinstance(text, bytes) else text.encode("utf-8", "surrogateescape") for text in texts]
+    return b"".join([text.partition(b"\0")[0] + b"\0" for text in raw])
 
 
 def build_connect(name: str, address: str, port: int) -> bytes:

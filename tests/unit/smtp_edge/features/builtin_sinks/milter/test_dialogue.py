@@ -29,7 +29,7 @@ from smtp_edge.sinks.api import Discard, Disconnect, Reject, TempFail, Verdict
 STEPS = [
     command
     for command in MilterCommand
-    if command not in (MilterCommand.OPTIONS, MilterCommand.MACROS, MilterCommand.QUIT)
+    if command not in (MilterCommand.OPTIONS, MilterCommand.MACROS, MilterCommand.ABORT, MilterCommand.QUIT)
 ]
 OPTIONAL = [command for command in STEPS if command is not MilterCommand.END]
 

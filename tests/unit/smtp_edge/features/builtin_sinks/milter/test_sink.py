@@ -5,6 +5,7 @@ import contextlib
 import struct
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,14 +14,16 @@ from smtp_edge import __version__
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.control.health.failing_sinks import find_failing_sinks
-from smtp_edge.envelope import Client
+from smtp_edge.envelope import Client, Envelope, MailData, Recipient
 from smtp_edge.features.builtin_sinks.milter.connection import parse_address
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkError
 from smtp_edge.sinks.engine.loading import load_sinks
+from smtp_edge.sinks.message.message import Content, Headers, Message
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 from tests.unit.smtp_edge.features.builtin_sinks.milter.builders import milter, packet
+from tests.waiting import until
 
 MAIL = b"Received: x\r\nSubject:  two\r\n blanks\r\n\r\nhello\r\n.dot\r\n"
 CLIENT = Client(
@@ -45,6 +48,7 @@ class Filter:
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.sessions.append(asyncio.current_task())
+        self.writer = writer
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
                 (length,) = struct.unpack(">I", await reader.readexactly(4))
@@ -59,7 +63,7 @@ class Filter:
             return self.answers[command]
         if command == b"O":
             return [packet(b"O", struct.pack(">III", 6, self.actions, self.steps))]
-        mute = command in b"DQ" or (command == b"B" and self.steps & NO_REPLY_BODY)
+        mute = command in b"ADQ" or (command == b"B" and self.steps & NO_REPLY_BODY)
         return [] if mute else [packet(b"c")]
 
 
@@ -79,6 +83,35 @@ async def ask_with(*answers: bytes, to: bytes = b"E", mail: bytes = MAIL, steps:
         return await ask(
             [ConfiguredSink("milter", milter(address), timeout_s=1)], mail, recipients=("a@x.test", "b@x.test")
         )
+
+
+async def screen(sink: Milter, client: Client) -> Headers:
+    """Pass a message to a sink that goes on running, and return its header afterwards."""
+    content = await Content.load(MailData(len(MAIL), inline=MAIL, header=MAIL[: MAIL.index(b"hello")]))
+    message = Message(client, Envelope("s@y.test", (Recipient("a@x.test"),)), content, content.header.fields)
+    assert await sink.data(message) is None
+    return message.headers
+
+
+async def test_only_the_messages_of_one_session_share_a_connection() -> None:
+    async with filter_of({b"E": [packet(b"h", b"X-Seen\0yes\0"), packet(b"c")]}) as (filter_, address):
+        sink = milter(address)
+        for client in (CLIENT, CLIENT, replace(CLIENT, port=4712), replace(CLIENT, helo="other.test")):
+            assert (await screen(sink, client)).all("X-Seen") == ["yes"]
+        await sink.stop()
+    assert bytes(told[0] for told in filter_.told if told[0] in b"OCHAME") == b"OCHMEAME" + b"OCHME" * 2
+
+
+async def test_a_filter_that_has_closed_its_idle_connection_gets_a_new_one() -> None:
+    async with filter_of() as (filter_, address):
+        sink = milter(address)
+        await screen(sink, CLIENT)
+        connection, _ = sink._idle._idle[CLIENT]
+        filter_.writer.close()
+        await until(lambda: not connection.is_open)
+        await screen(sink, CLIENT)
+        await sink.stop()
+    assert len(filter_.sessions) == 2
 
 
 async def test_a_filter_gets_every_step_in_order() -> None:
