@@ -59,5 +59,7 @@ class EventSettings(Section):
     """The time limit of a request."""
     connections_max: Annotated[int, Meta(ge=1, le=1000)] = 20
     """Most requests at the same time."""
+    batch_max: Annotated[int, Meta(ge=1, le=EVENTS_PER_ENTRY)] = 1
+    """Most events in one request. Above 1, each request has a JSON array of events."""
     waiting_max: Annotated[int, Meta(ge=1)] = 100_000
     """New events are dropped while those of this many attempts wait. They do not count as mail."""

@@ -19,6 +19,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
+from itertools import batched
 from typing import Any, Literal
 
 import aiohttp
@@ -51,6 +52,8 @@ DELIVERED = Reply(250, "delivered", "2.0.0")
 UNANSWERED = Reply(451, "the endpoint does not answer", "4.4.1")
 BROKEN_OFF = Reply(451, "the endpoint does not answer", "4.4.2")
 """The reply if the endpoint has got the request, so that the message may be the cause of its silence."""
+OF_ONE_EVENT = frozenset({"4.2.0", "4.3.0", BROKEN_OFF.status})
+"""The statuses of the failures that one event of a request can cause: a refusal, an error, or a silence."""
 GONE = Reply(451, "the endpoint answered 410, and is not asked again until a restart or a change of [events]", "4.3.2")
 Body = bytes | Callable[[], AsyncIterator[bytes]]
 """The body of a request, or a function that yields it, with the same bytes each time that it is called."""
@@ -267,13 +270,16 @@ class Webhook(Sink):
 
 
 class EventWebhook(Webhook):
-    """Posts queued delivery events to the endpoint of `[events]`, one in each request.
+    """Posts queued delivery events to the endpoint of `[events]`, one in each request or in arrays up to `batch_max`.
 
     The events of a delivery are posted at the same time, as far as `connections_max` allows, and each has its own
-    result. The local part of each recipient is the number of the line that has its event. `client` is the
-    `Delivery.client` of the node's own events. Other mail is refused, so that nobody can have a text signed.
+    result. If an array fails in a way that one event can cause, each is posted alone.
+
+    The local part of each recipient is the number of the line that has its event. `client` is the `Delivery.client` of
+    the node's own events. Other mail is refused, so that nobody can have a text signed.
     """
 
+    _batch_max = 1
     _is_gone = False
     """True once the endpoint has answered 410, after which the specification tells senders to stop."""
 
@@ -289,6 +295,7 @@ class EventWebhook(Webhook):
         allow_http: bool = False,
         user: str = "",
         password_file: str = "",
+        batch_max: int = 1,
     ) -> None:
         super().__init__(
             url,
@@ -301,6 +308,7 @@ class EventWebhook(Webhook):
             password_file=password_file,
         )
         self._client = client
+        self._batch_max = batch_max
         self._connections = asyncio.Semaphore(connections_max)
 
     async def deliver(self, delivery: Delivery) -> Sequence[Reply]:
@@ -310,18 +318,35 @@ class EventWebhook(Webhook):
             return [Reply(550, "this address takes no mail", "5.1.1")] * len(recipients)
         lines = (await delivery.read()).partition(b"\r\n\r\n")[2].splitlines()
         events = [lines[int(recipient.address.partition("@")[0])] for recipient in recipients]
+        return await self._post_all(delivery.queue_id, events, self._batch_max)
+
+    async def _post_all(self, queue_id: str, events: Sequence[bytes], batch_max: int) -> list[Reply]:
+        """Post events in batches at the same time, and return a reply for each event."""
+        batches = batched(events, batch_max, strict=False)
         async with asyncio.TaskGroup() as group:
             # A task that is created in an empty context is outside `working_on`, which would slow down each step.
-            posts = [Context().run(group.create_task, self._post_event(delivery.queue_id, event)) for event in events]
-        return [post.result() for post in posts]
+            posts = [Context().run(group.create_task, self._post_batch(queue_id, batch)) for batch in batches]
+        return [reply for post in posts for reply in post.result()]
 
-    async def _post_event(self, queue_id: str, event: bytes) -> Reply:
-        """Post one event. The status of the reply says whether a failure concerns this event or the endpoint."""
+    async def _post_batch(self, queue_id: str, events: Sequence[bytes]) -> list[Reply]:
+        reply = await self._post_events(queue_id, events)
+        if len(events) > 1 and reply.status in OF_ONE_EVENT:
+            return await self._post_all(queue_id, events, 1)
+        return [reply] * len(events)
+
+    def _build_request(self, events: Sequence[bytes]) -> WebhookRequest:
+        """Return the request for some events. The same events always get the same Webhook-Id."""
+        ids = [event.split(b'"', 4)[3].decode() for event in events]  # `id` is the first member
+        if self._batch_max == 1:
+            return WebhookRequest(ids[0], "application/json", events[0])
+        return WebhookRequest(build_id(" ".join(ids)), "application/json", b"[%b]" % b",".join(events))
+
+    async def _post_events(self, queue_id: str, events: Sequence[bytes]) -> Reply:
+        """Make one request. The status of the reply says whether a failure concerns its events or the endpoint."""
         async with self._connections:
             if self._is_gone:
                 return GONE
-            key = event.split(b'"', 4)[3].decode()  # `id` is the first member
-            answer = await self._ask(queue_id, WebhookRequest(key, "application/json", event))
+            answer = await self._ask(queue_id, self._build_request(events))
         if isinstance(answer, Reply):
             return answer
         if answer.status == 410:

@@ -17,11 +17,12 @@ import pytest
 from aiohttp import web
 
 from smtp_edge.config.load import load_configuration
-from smtp_edge.features.builtin_sinks.webhook import Webhook, WebhookAnswer, build_id, decide, parse_url
+from smtp_edge.features.builtin_sinks.webhook import EventWebhook, Webhook, WebhookAnswer, build_id, decide, parse_url
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Quarantine
 from smtp_edge.sinks.engine.chain import SinkError
 from smtp_edge.sinks.engine.loading import load_sinks
+from smtp_edge.sinks.testing import running
 from tests.closed_port import closed_port
 from tests.conftest import PEERS
 from tests.unit.smtp_edge.features.builtin_sinks.deliveries import RECEIVED, build_delivery
@@ -123,6 +124,44 @@ async def test_an_endpoint_that_wants_a_pause_gets_it_and_the_others_are_not_ask
     assert isinstance(second, Reply)
     assert 0 < int(second.text.removeprefix("the endpoint wants to be asked again in ").removesuffix(" s")) <= 3600
     assert asked == [build_id("node/Q1/0/ann@example.org")]
+
+
+async def post_events(tmp_path, statuses, batch_max):
+    """Post an event for each status, of which a request gets the highest. Return the reply codes and the bodies."""
+    bodies = []
+
+    async def answer(request):
+        bodies.append(await request.json())
+        events = bodies[-1] if isinstance(bodies[-1], list) else bodies[-1:]
+        return web.Response(status=max(event["status"] for event in events))
+
+    (tmp_path / "secret").write_bytes(b"whsec_" + base64.b64encode(SECRET))
+    lines = [json.dumps({"id": f"e{number}", "status": status}) for number, status in enumerate(statuses)]
+    text = "\r\n".join(["Content-Type: application/jsonl", "", *lines, ""]).encode()
+    delivery = await build_delivery(text, *(f"{number}@events.0" for number in range(len(lines))))
+    async with endpoint(answer) as url:
+        sink = EventWebhook(delivery.client, url, str(tmp_path / "secret"), 30, "", False, 1, batch_max=batch_max)
+        async with running(sink, tmp_path):
+            return [reply.code for reply in await sink.deliver(delivery)], bodies
+
+
+@pytest.mark.parametrize(
+    ("statuses", "codes", "sizes"),
+    [
+        ([200] * 4, [250] * 4, [1, 3]),
+        ([200, 400, 200], [250, 451, 250], [1, 1, 1, 3]),
+        ([200, 500, 200], [250, 451, 250], [1, 1, 1, 3]),
+        ([503] * 3, [451] * 3, [3]),
+    ],
+)
+async def test_events_travel_in_arrays_and_a_bad_one_holds_up_no_other(tmp_path, statuses, codes, sizes):
+    replies, bodies = await post_events(tmp_path, statuses, batch_max=3)
+    assert (replies, sorted(map(len, bodies))) == (codes, sizes)
+    assert all(isinstance(body, list) for body in bodies)
+
+
+async def test_without_batches_each_event_is_a_request(tmp_path):
+    assert await post_events(tmp_path, [200], batch_max=1) == ([250], [{"id": "e0", "status": 200}])
 
 
 async def test_a_delivered_message_pauses_nothing(tmp_path: Path) -> None:
