@@ -133,3 +133,9 @@ def fold_sender(sender: str) -> str:
         word = _FIRST_WORD.match(local)
         local = word[0] if word else ""
     return f"{local}@{domain}"
+
+
+def list_suffixes(domain: str) -> list[str]:
+    """Return a domain and those above it, the nearest first. Only the last 127 labels count, as in DNS."""
+    labels = domain.rsplit(".", 127)
+    return [".".join(labels[start:]) for start in range(len(labels))]

@@ -4,7 +4,7 @@ import base64
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import combinations, product
+from itertools import product
 from pathlib import Path
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_public_key,
 )
 
+from router.addresses import list_suffixes
 from smtp_edge.config.file_lookup import exists
 from smtp_edge.config.files.toml_text import format_value
 from smtp_edge.config.presets import find_provider
@@ -72,7 +73,7 @@ def warn_unsigned(settings: Settings) -> Iterator[str]:
     for listener in filter(lets_clients_relay, settings.listener):
         signed = {domain for domain, rule in signers if rule.admits_listener(listener.name)}
         for domain in dict.fromkeys(domain for domain, _ in signers):
-            if not any(covers(parent, domain) for parent in signed):
+            if signed.isdisjoint(list_suffixes(domain)):
                 yield (
                     f"mail of {domain} from the listener {listener.name} is not signed with DKIM, because the sink's "
                     'rule leaves it out; replace the rule by mail = "own" in `with`, which never signs for a stranger'
@@ -96,12 +97,26 @@ def _describe_conflicts(provider: Provider, signers: Mapping[str, SinkSettings])
             yield f"replaces {fields}, which breaks the signatures of the sink {name}; add {fields} to its `unsigned`"
     if not provider.takes_one_signature:
         return
-    for one, other in combinations(signers, 2):
+    for one, other in _list_overlapping(signers):
         if domain := _find_signed_twice(signers[one], signers[other]):
             yield (
                 f"refuses mail with two DKIM signatures, and the sinks {one} and {other} both sign the mail of "
                 f"{domain}; sign it with one key"
             )
+
+
+def _list_overlapping(signers: Mapping[str, SinkSettings]) -> list[tuple[str, str]]:
+    """Return the pairs of sections of which one has a domain of the other, or one above it, in the given order."""
+    names = list(signers)
+    owners: dict[str, list[int]] = {}
+    for number, sink in enumerate(signers.values()):
+        for item in list_signed(sink):
+            owners.setdefault(item.domain, []).append(number)
+    pairs: set[tuple[int, ...]] = set()
+    for domain, numbers in owners.items():
+        above = [number for parent in list_suffixes(domain) for number in owners.get(parent, ())]
+        pairs.update(tuple(sorted(pair)) for pair in product(numbers, above))
+    return [(names[one], names[other]) for one, other in sorted(pairs) if one != other]
 
 
 def _find_signed_twice(one: SinkSettings, other: SinkSettings) -> str:

@@ -5,7 +5,9 @@ an unquoted `@`, as in `ann@example.org <ann@example.org>`. Without brackets, ev
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+
+from router.addresses import canonical_domain
 
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|<[^<>]*>?|[,;:]|[^"<,;:]+|"', re.DOTALL)
 _WORD = re.compile(r'(?:"(?:[^"\\]|\\.)*"|[^\s"])+', re.DOTALL)
@@ -64,3 +66,11 @@ def strip_comments(value: str) -> str | None:
         if not in_comment:
             left.append(character)
     return None if depth or quoted else "".join(left)
+
+
+def find_author_domain(values: Sequence[str]) -> str:
+    """Return the author's domain in DNS form, or "" unless there is exactly one From header with one address."""
+    addresses = find_mailboxes(values)
+    if len(values) != 1 or len(addresses) != 1:
+        return ""
+    return canonical_domain(addresses[0].rpartition("@")[2])

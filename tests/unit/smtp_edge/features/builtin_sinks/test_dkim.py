@@ -1,6 +1,7 @@
 """Signatures that somebody else's code verifies: Debian's dkimpy, with our key in place of the DNS."""
 
 import asyncio
+import base64
 import email
 import re
 import threading
@@ -8,17 +9,19 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from smtp_edge.base.smtp.dot_stuffing import DotStuffing, unstuff
+from smtp_edge.base.smtp.headers.mailboxes import find_author_domain
 from smtp_edge.base.smtp.mime.conversion import SEVEN_BIT, convert_message
 from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHashParameters
-from smtp_edge.features.builtin_sinks.dkim import DKIM, feed_all_but_last, find_domain
-from smtp_edge.sinks.api import Message
+from smtp_edge.features.builtin_sinks.dkim import DKIM, feed_all_but_last
+from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkError
 from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.engine.originated import edit_own
@@ -35,9 +38,49 @@ MAIL = (
 )
 
 
+async def test_only_the_signers_of_the_authors_domain_are_asked(tmp_path):
+    asked = []
+
+    class Counted(DKIM):
+        async def data(self, message):
+            asked.extend(self.author_domains)
+            await super().data(message)
+
+    key = str(write(tmp_path, ed25519.Ed25519PrivateKey.generate()))
+    domains = ["a.example", "org", "b.example", "example.org", "sub.example.org"]
+    outcome = await ask([ConfiguredSink(name, Counted(name, "mesh", key)) for name in domains], MAIL)
+    assert asked == ["org", "example.org"]
+    assert outcome.content.count(b"DKIM-Signature") == 2
+
+
+async def test_the_signer_follows_an_author_that_an_earlier_sink_has_changed(tmp_path):
+    class Renamer(Sink):
+        signs = True
+
+        async def data(self, message):
+            message.remove_header("From")
+            message.add_header("From", "sue@new.example")
+
+    key = str(write(tmp_path, ed25519.Ed25519PrivateKey.generate()))
+    sinks = [DKIM("a.example", "mesh", key), Renamer(), DKIM("new.example", "mesh", key)]
+    outcome = await ask([ConfiguredSink(str(number), sink) for number, sink in enumerate(sinks)], MAIL)
+    assert b"d=new.example" in outcome.content
+
+
+@pytest.mark.parametrize("part", ["n", "e", "d", "p", "q", "dmp1", "dmq1", "iqmp"])
+def test_a_key_with_a_damaged_number_is_refused(tmp_path, rsa_key, part):
+    numbers = rsa_key.private_numbers()
+    value = getattr(numbers.public_numbers if part in "ne" else numbers, part)
+    size = (value.bit_length() + 7) // 8
+    whole = rsa_key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    damaged = base64.encodebytes(whole.replace(value.to_bytes(size), (value ^ 2).to_bytes(size), 1))
+    (tmp_path / "key.pem").write_bytes(b"-----BEGIN PRIVATE KEY-----\n%b-----END PRIVATE KEY-----\n" % damaged)
+    with pytest.raises(ValueError, match=r"key\.pem"):
+        DKIM("example.org", "mesh", str(tmp_path / "key.pem"))
+
+
 @pytest.fixture
 def signer(tmp_path: Path, rsa_key: rsa.RSAPrivateKey) -> DKIM:
-    """One for many messages: an RSA key takes long to load."""
     return DKIM("example.org", "mesh", str(write(tmp_path, rsa_key)), now=lambda: 1_780_000_000)
 
 
@@ -163,8 +206,8 @@ async def test_only_mail_of_the_domain_is_signed(
     assert ((await sign(write(tmp_path, rsa_key), mail)) != mail) is signed
     twice = b"From: sue@example.org\r\nFrom: eve@e.test\r\n\r\nx\r\n"
     assert await sign(write(tmp_path, rsa_key), twice) == twice
-    assert find_domain([]) == ""
-    assert find_domain(["sue@example.org <sue@Example.org>"]) == "example.org"
+    assert find_author_domain([]) == ""
+    assert find_author_domain(["sue@example.org <sue@Example.org>"]) == "example.org"
 
 
 def load(directory: Path, *priorities: int, **given: object) -> None:
