@@ -11,6 +11,8 @@ Needs root, and Debian's postfix and postfix-pcre.
 import argparse
 import base64
 import contextlib
+import os
+import shutil
 import smtplib
 import statistics
 import subprocess
@@ -46,6 +48,22 @@ HEADER = "From: app@example.org\r\nTo: reader@example.net\r\nSubject: News\r\n"
 FIELDS = "".join(f"X-Field-{number}: some value of an application\r\n" for number in range(12))
 MESSAGE = f"{HEADER}{FIELDS}\r\n".encode() + b"A line of the newsletter.\r\n" * 40
 NO_DNS = '[dns]\nservers = ["127.0.0.1:1"]\n'
+MAILBOX_UID = 5000
+MAILBOX = """
+[[sink]]
+name = "mailbox"
+use = "maildir"
+rule = "rcpt to=*@example.com"
+with = {{ root = "{root}", quota_bytes = {quota_bytes} }}
+[[smart_host]]
+name = "mailbox"
+sink = "mailbox"
+[[route]]
+name = "local"
+domains = ["example.com"]
+via = ["mailbox"]
+"""
+SIGNER = '[[sink]]\nname = "{domain}"\nuse = "dkim"\nwith = {{ domain = "{domain}", selector = "s", key = "{key}" }}\n'
 NO_RETRIES = "[queue]\nretry_first_s = 3000\n"
 
 
@@ -228,6 +246,73 @@ def play_stop(site: Site, count: int) -> Meter:
         meter.time("sender list", "sender", "list")
         meter.time("health", "health", codes=(0, 1, 2))
         meter.time("sender remove", "sender", "remove", "domain:example.org")
+    return meter
+
+
+# -- sinks that have much data -----------------------------------------------------------------------------------------
+
+
+def fill_mailbox(site: Site, count: int) -> Path:
+    """Make the mailbox of reader@example.com with so many old messages, and return the root above it."""
+    root = site.place.disk / "mail"
+    shutil.rmtree(root, ignore_errors=True)
+    for part in ("tmp", "new", "cur"):
+        (root / "example.com/reader" / part).mkdir(parents=True)
+    for folder in (root, *root.rglob("*")):
+        os.chown(folder, MAILBOX_UID, MAILBOX_UID)
+    for number in range(count):
+        (root / f"example.com/reader/cur/{number}.old:2,S").touch()
+    return root
+
+
+def time_mailbox(meter: Meter, root: Path) -> Meter:
+    with meter.relay:
+        send(5, lambda _: ["reader@example.com"])
+        meter.rest()
+        with meter.row(f"{MESSAGES} messages"):
+            send(MESSAGES, lambda _: ["reader@example.com"], clients=CLIENTS)
+            meter.rest()
+    if len(os.listdir(root / "example.com/reader/new")) != MESSAGES + 5:
+        raise RelayError("some messages have not arrived")
+    return meter
+
+
+def play_mailbox(quota_bytes: int, site: Site, count: int) -> Meter:
+    root = fill_mailbox(site, count)
+    return time_mailbox(site.prepare_node(MAILBOX.format(root=root, quota_bytes=quota_bytes)), root)
+
+
+def play_postfix_mailbox(site: Site, count: int) -> Meter:
+    root = fill_mailbox(site, count)
+    meter = site.prepare_postfix(
+        virtual_mailbox_domains="example.com",
+        virtual_mailbox_base=str(root),
+        virtual_mailbox_maps="static:example.com/reader/",
+        virtual_uid_maps=f"static:{MAILBOX_UID}",
+        virtual_gid_maps=f"static:{MAILBOX_UID}",
+        virtual_mailbox_limit="0",
+    )
+    with (meter.home / "master.cf").open("a") as services:
+        services.write("virtual unix - n n - - virtual\n")
+    return time_mailbox(meter, root)
+
+
+def play_keys(site: Site, count: int) -> Meter:
+    """Time a node that has a `dkim` sink for each of many domains."""
+    key = site.place.disk / "dkim.pem"
+    subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
+    domains = [*(f"d{number}.example" for number in range(count - 1)), "example.org"]
+    meter = site.prepare_node("".join(SIGNER.format(domain=domain, key=key) for domain in domains))
+    meter.add("check-config", meter.run("check-config")[1])
+    with site.run_next_hop() as end, meter.relay:
+        meter.add("start", meter.relay.spent_s())
+        pass_on(end, 5, "reader@example.net")
+        meter.rest()
+        with meter.row(f"{MESSAGES} messages"):
+            pass_on(end, MESSAGES, "reader@example.net")
+        with (meter.home / "node.toml").open("a") as file:
+            file.write(SIGNER.format(domain="new.example", key=key))
+        meter.time("a key is added", "reload")
     return meter
 
 
@@ -507,6 +592,9 @@ CASES = {
     "restricted": Case(500, play_restricted),
     "recipients": Case(100, play_recipients),
     "stop": Case(500, play_stop),
+    "maildir/plain": Case(5000, partial(play_mailbox, 0), play_postfix_mailbox),
+    "maildir/quota": Case(5000, partial(play_mailbox, 10**12)),
+    "keys": Case(20, play_keys),
     **{
         f"table/{name}": Case(item.size, item.play, item.play_postfix if item.parameter else None)
         for name, item in TABLES.items()

@@ -21,6 +21,7 @@ In `equal` and `seven`, both relays sign the same bytes.
     events     delivery events                                        nothing else
     dkim       the `dkim` sink, with RSA of 2,048 bits                OpenDKIM
     all        all three                                              OpenDKIM
+    batches    all three, with the events in arrays                   OpenDKIM
     table      all three, and a transport table names the next hop    OpenDKIM
     tls        all three, and clients use STARTTLS and AUTH           OpenDKIM and STARTTLS, without AUTH
     text       all three, with a third as many messages of 65 KiB     OpenDKIM
@@ -50,6 +51,7 @@ import base64
 import contextlib
 import http.server
 import os
+import re
 import shutil
 import smtplib
 import subprocess
@@ -108,6 +110,8 @@ EVENTS = """
 url = "http://127.0.0.1:{endpoint}/events"
 secret_file = "{files}/events.secret"
 """
+BATCHES = f"{EVENTS}batch_max = 50\n"
+EVENT_ID = re.compile(r'"id": ?"(msg_\w+)"')
 HTTP_LISTENER = f"""
 [[listener]]
 name = "api"
@@ -177,6 +181,7 @@ CASES = {
     "events": Case((EVENTS,)),
     "dkim": Case((DKIM,)),
     "all": Case(),
+    "batches": Case((DKIM, LIMIT, BATCHES)),
     "table": Case((DKIM, LIMIT, EVENTS, TABLE)),
     "tls": Case(mix=Mix(4 * KIB, tls=True)),
     "text": replace(HTML, build=mail.build_text),
@@ -233,8 +238,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     server: Endpoint
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["Content-Length"]))
-        self.server.ids.add(self.headers["Webhook-Id"])
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.ids.update(EVENT_ID.findall(body.decode()))
         self.wfile.write(b"HTTP/1.1 204 No Content\r\n\r\n")
 
 
@@ -384,7 +389,7 @@ def send_through(case: Case, count: int, login: str, place: Ground, sink: Sink, 
     wanted = before + count + len(small_s)
     if (arrived := sink.wait(wanted, STALL_S)) < wanted:
         raise LoadError(f"{arrived} of {wanted} messages arrived")
-    if EVENTS in case.sections and case.endpoint == ENDPOINT_PORT:
+    if {EVENTS, BATCHES} & set(case.sections) and case.endpoint == ENDPOINT_PORT:
         endpoint.wait(wanted)
     return small_s
 

@@ -49,8 +49,9 @@ def enter() -> None:
 
 def _prepare() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError):  # a kernel may allow only its default in a namespace
         CONGESTION_CONTROL.write_text(CONGESTION_FAIR)
+    print(f"TCP congestion control: {CONGESTION_CONTROL.read_text().strip()}", file=sys.stderr)
 
 
 @dataclass(frozen=True, slots=True)
