@@ -20,6 +20,9 @@ ANY_ADDRESS = ""
 """The address of a host that this node does not define, and of MX hosts, which are the same for all nodes."""
 LOCAL = "local"
 """The address of a host that is part of its node's machine."""
+SINK = "sink "
+ROUTE = "route "
+"""The prefixes of the names in `Binding.needs`."""
 
 
 @value
@@ -54,6 +57,11 @@ class Binding:
     def hop_ids(self) -> tuple[str, ...]:
         return tuple(bound.hop_id for bound in self.exits)
 
+    @property
+    def is_final(self) -> bool:
+        """True if another node's sinks have no say about the mail. They have one if hosts were only avoided."""
+        return not self.avoided
+
     def allows(self, hop_id: str, address: str) -> bool:
         """Return True if the message may use a link to an exit that has `address` at the link's node."""
         return any(bound.hop_id == hop_id and bound.matches(address) for bound in self.exits)
@@ -61,3 +69,13 @@ class Binding:
     def without_local(self) -> Binding:
         """Return the list for other nodes, which lacks the hosts that are part of this machine."""
         return replace(self, exits=tuple(bound for bound in self.exits if bound.address != LOCAL))
+
+
+@value
+class RouteHosts:
+    """The hosts of a route that does not catch all mail. They bind its mail at a node that lacks the route."""
+
+    name: str
+    conditions: str
+    """A digest of what selects the route's mail, by which a node recognises the route under another name."""
+    binding: Binding

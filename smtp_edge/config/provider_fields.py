@@ -1,6 +1,7 @@
 """Names the header fields by which a sender gives instructions to a provider, such as further recipients.
 
 A provider takes them for the wish of the account's owner, so they are removed from a stranger's mail on its way there.
+Any other provider would show them to the recipient.
 """
 
 import re
@@ -44,6 +45,13 @@ def _compile(beginnings: Iterable[str]) -> re.Pattern[bytes]:
 
 PATTERNS = {provider: _compile(beginnings) for provider, beginnings in FIELDS.items()}
 ANY_PROVIDER = _compile(beginning for beginnings in FIELDS.values() for beginning in beginnings)
+_BEGINNINGS = "|".join(beginning.lower() for beginnings in FIELDS.values() for beginning in beginnings)
+_AFTER_LINE_FEED = re.compile(f"\n(?:{_BEGINNINGS})".encode())
+
+
+def has_instructions(header: bytes) -> bool:
+    """Return True if a header has a field for any provider. This is much quicker than a search with `ANY_PROVIDER`."""
+    return _AFTER_LINE_FEED.search(b"\n" + header.lower().replace(b"\r", b"\n")) is not None
 
 
 def name_provider(host: SmartHostSettings) -> str:

@@ -85,9 +85,9 @@ def _list_lost(
     classifier: Classifier, origin: Origin, now: Submission, addresses: Sequence[str]
 ) -> Iterator[tuple[str, str]]:
     """Yield each address whose route would change, with the class that it had."""
-    first = Submission(origin.sender, origin.user, origin.stranger, origin.selected)
+    first = Submission(origin.sender, origin.user, origin.stranger, origin.selected, origin.selectors)
     # A list's copy has had the list's sender, and the rules of its post too.
-    as_copy = Submission(now.sender, origin.user, origin.stranger, origin.selected)
+    as_copy = Submission(now.sender, origin.user, origin.stranger, origin.selected, origin.selectors)
     for recipient in map(Recipient, addresses):
         before = classifier.classify(recipient, 0, as_copy, first)
         after = classifier.classify(recipient, 0, now)

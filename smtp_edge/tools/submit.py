@@ -98,14 +98,17 @@ def submit(
     message_id: str,
     login: tuple[str, str] | None,
     dsn: Mapping[str, str] = {},
+    *,
+    requiretls: bool = False,
 ) -> TestMail:
     """Submit a message in one transaction and return the replies. Blocks. Raises SubmitError.
 
     `dsn` has the values of NOTIFY, RET and ENVID. They are sent if they are not empty and the server offers DSN.
+    With `requiretls`, nothing is sent unless the server offers REQUIRETLS.
     """
     server = f"{endpoint.host}:{endpoint.port}"
     try:
-        replies = asyncio.run(_submit(endpoint, sender, recipients, content, login, dsn))
+        replies = asyncio.run(_submit(endpoint, sender, recipients, content, login, dsn, requiretls))
     except _FAILURES as error:
         raise SubmitError(f"{server}: {_explain(error)}") from error
     match = _QUEUED.search(replies[-1].text)
@@ -119,6 +122,7 @@ async def _submit(
     content: bytes,
     login: tuple[str, str] | None,
     dsn: Mapping[str, str],
+    requiretls: bool,
 ) -> list[StepReply]:
     """Connect, log in and make the transaction. Return the replies up to the first step that nothing can follow."""
     name = endpoint.helo or socket.getfqdn()
@@ -136,6 +140,9 @@ async def _submit(
         if login is not None:
             await client.login(*login)
         options, notify = await _choose_parameters(client, [sender, *recipients], dsn)
+        if requiretls:
+            await _demand_requiretls(client)
+            options.append("REQUIRETLS")
         mail_reply = await _record(f"MAIL FROM:<{sender}>", client.mail(sender, options=options, encoding="utf-8"))
         if mail_reply.code >= 400:
             return [mail_reply]
@@ -186,6 +193,14 @@ async def _choose_parameters(
         else:
             for_mail.append(f"{key}={value}")
     return for_mail, for_rcpt
+
+
+async def _demand_requiretls(client: aiosmtplib.SMTP) -> None:
+    """Raise SMTPNotSupported unless the server offers REQUIRETLS, which it does only over TLS (RFC 8689 section 2)."""
+    if client.is_ehlo_or_helo_needed:
+        await client.ehlo()
+    if not client.supports_extension("requiretls"):
+        raise aiosmtplib.SMTPNotSupported("the message has REQUIRETLS, so send it to a listener with TLS")
 
 
 async def _record(step: str, command: Awaitable[aiosmtplib.SMTPResponse]) -> StepReply:

@@ -37,7 +37,7 @@ async def read_message(node: Node, request: pb.ReadMessageRequest, by: str) -> p
         piece = await run_in_disk_thread(_read_piece, entry.data, start, end)
     except MailDataLost as error:
         raise CallError(f"{entry.queue_id}: {error}", DATA_LOSS) from error
-    origin = entry.written_by
+    origin = entry.envelope.with_origin(entry.written_by).origin
     mark = MARK if origin.stranger_wrote_from or origin.stranger_chose_sender else b""
     content = piece if start else record_origin(origin, entry.envelope.sender) + mark + entry.received_field + piece
     return pb.ReadMessageResponse(content=content, next_position=end if end < size_bytes else 0)

@@ -249,7 +249,8 @@ class Cause(enum.StrEnum):
             A smart host refuses all mail of some senders, often because their domain is not verified there. Their mail
             takes another host or waits. If the reply is about the sender, authorise it at the provider, or give it its
             own route. If it is about the recipients or the messages, fix the application. If MX hosts defer most of a
-            sender's mail, check its SPF, DKIM and DMARC.
+            sender's mail, check its SPF, DKIM and DMARC. After a change to `rewrite` or `dkim`, run
+            `smtpmesh queue requeue`.
 
             It is a note while fewer than five messages are refused, all go to one domain, and the reply does not blame
             the sender.
@@ -727,7 +728,7 @@ class Cause(enum.StrEnum):
         title="mail waits for the hosts that a table, a sink or its header has named",
         step=_SEE_QUEUE,
         text="""
-            Mail waits because it may use none of the hosts that a transport table or `route` sink has named for it, or
+            Mail may use none of the hosts that a table, a sink or another node's route has named for it, or
             that [its header demands](providers.md#instructions-in-the-header). `smtpmesh why` says what each host
             needs. Bring one back, or name a second host in the table and run `smtpmesh queue retry`. Mail that has left
             its first node, or waits for its provider, needs `smtpmesh queue move --to-class ROUTE`.

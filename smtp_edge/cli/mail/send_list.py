@@ -24,8 +24,8 @@ from smtp_edge.tools.resend_list import LineError, ListedMail, parse_line
 from smtp_edge.tools.submit import NoFinalReplyError, SubmitError, TestMail
 lazy from smtp_edge.tools.resend_routes import ResendRoutes
 
-Submit = Callable[[str, Sequence[str], bytes], TestMail]
-"""Submits a message, given its sender, recipients and content. Raises SubmitError."""
+Submit = Callable[[str, Sequence[str], bytes, bool], TestMail]
+"""Submits a message, given its sender, recipients, content and REQUIRETLS. Raises SubmitError."""
 
 LIST_BYTES_MAX = 64 * 1024 * 1024
 """The largest list, which has some 500,000 messages."""
@@ -148,10 +148,10 @@ def _send_all(messages: Sequence[_Message], journal: Journal, submit: Submit) ->
 def _send_one(message: _Message, journal: Journal, submit: Submit) -> int:
     """Send a message to the recipients that lack it, and return the worst reply code. Raises LineError, SubmitError."""
     recipients = journal.select(State.UNSENT, message.file, message.recipients)
-    envelope, _, content = _read_archived(message.file)
+    envelope, origin, content = _read_archived(message.file)
     journal.record(State.UNKNOWN, message.file, recipients)
     try:
-        done = submit(envelope.sender, recipients, content)
+        done = submit(envelope.sender, recipients, content, origin is not None and origin.requiretls)
     except NoFinalReplyError:
         raise
     except SubmitError:

@@ -1,36 +1,64 @@
-"""Keeps a stranger from giving instructions to a provider in the name of the account's owner.
+"""Keeps the header fields of `smtp_edge.config.provider_fields` from the providers that must not get them.
 
-The fields of `smtp_edge.config.provider_fields` are removed from a copy for one attempt. The stored message stays as it
-is, because its other recipients may be at a mail store, where its signatures have to verify.
+    the fields are for       they are removed
+    the target's provider    if a stranger has written them, who would speak in the name of the account's owner
+    another provider         unless a signature covers them, because the target would show them to the recipient
+
+A host of no known provider gets all fields, since it may pass the mail on to theirs. They are removed from a copy for
+one attempt. The stored message stays as it is, because its other recipients may be at a mail store, where its
+signatures have to verify.
 """
 
 import weakref
 
-from smtp_edge.base.smtp.headers.stranger_mark import is_marked
+from smtp_edge.base.smtp.headers.stranger_mark import has_foreign_fields
 from smtp_edge.base.storage.spool import Spool, remove_file
-from smtp_edge.config.provider_fields import PATTERNS, name_provider
-from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.config.provider_fields import ANY_PROVIDER, PATTERNS, has_instructions, name_provider
+from smtp_edge.core.send.attempt import NO_SMART_HOST, DeliveryTarget
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
+from smtp_edge.sinks.message.fields import Field
 from smtp_edge.sinks.message.message import Content, rewrite
+from smtp_edge.sinks.message.protection import list_signed_names
 
 
-def may_instruct(target: DeliveryTarget, data: MailData, *, stranger: bool) -> bool:
-    """Return True if a stranger has written a message, and it may have a field that the target obeys."""
-    pattern = PATTERNS.get(name_provider(target.settings))
-    if pattern is None or not (stranger or is_marked(data.header)):
+def may_have_instructions(target: DeliveryTarget, data: MailData, *, stranger: bool) -> bool:
+    """Return True if a message may have a field that the target must not get."""
+    provider = "" if target.settings is NO_SMART_HOST else name_provider(target.settings)
+    if not provider:
         return False
-    return len(data.header) >= HEADER_KEPT_MAX or bool(pattern.search(data.header))
+    header = data.header
+    if len(header) >= HEADER_KEPT_MAX:
+        return True
+    if not has_instructions(header):
+        return False
+    if stranger or has_foreign_fields(header):
+        return True
+    return not all(_obeys(provider, beginning) for beginning in ANY_PROVIDER.findall(header))
 
 
-async def remove_instructions(target: DeliveryTarget, data: MailData, spool: Spool) -> MailData:
-    """Return a copy of a message without the fields that the target obeys. Raises StoreError or MailDataLost.
+async def remove_instructions(target: DeliveryTarget, data: MailData, spool: Spool, *, stranger: bool) -> MailData:
+    """Return a message without the fields that the target must not get. Raises StoreError or MailDataLost.
 
     The file of a large copy is removed when nothing refers to the result any more.
     """
-    pattern = PATTERNS[name_provider(target.settings)]
+    provider = name_provider(target.settings)
+    is_foreign = stranger or has_foreign_fields(data.header)
     content = await Content.load(data)
-    fields = tuple(field for field in content.header.fields if not pattern.search(field.raw))
+    signed = list_signed_names(content.header.fields)
+
+    def may_stay(field: Field) -> bool:
+        if _obeys(provider, field.raw):
+            return not is_foreign
+        return field.key in signed or not has_instructions(field.raw)
+
+    fields = tuple(filter(may_stay, content.header.fields))
+    if fields == content.header.fields:
+        return data
     copy = await rewrite(content, fields, spool.begin)
     if copy.path is not None:
         weakref.finalize(copy, remove_file, copy.path)
     return copy
+
+
+def _obeys(provider: str, field: bytes) -> bool:
+    return provider in PATTERNS and PATTERNS[provider].search(field) is not None

@@ -8,6 +8,7 @@ each part then gets a transfer token of its own (`split_token`). This module doe
 import hashlib
 from collections.abc import Sequence
 
+from router.binding import ROUTE, RouteHosts
 from router.policy import ANY_WAY, NO_SENDER, DestinationClass, RoutePolicy, RouteTable, Submission
 from router.priority import Priority
 from router.value import replace
@@ -15,6 +16,7 @@ from smtp_edge.config.own_classes import OWN_CLASSES
 from smtp_edge.config.routes import TRACE_ROOM_BYTES
 from smtp_edge.core.queue.derive import find_author
 from smtp_edge.core.queue.entry import Claim, ClassGroup, Reclassification
+from smtp_edge.core.queue.wait import Wait
 from smtp_edge.envelope import Recipient
 
 UNROUTABLE = "unroutable:"
@@ -48,8 +50,8 @@ class Classifier:
     ) -> DestinationClass | None:
         """Return the class of a message of this size to a recipient, or None if there is no route.
 
-        The rules of the route for an `author` (`find_author`) are added. If they name other hosts, or allow none of
-        the message's own route, it takes that route instead.
+        The rules of the route for an `author` (`find_author`) are added. The message takes that route instead if
+        they allow no host of its own route, or if that route is for the author and lacks one of those hosts.
         """
         domain = recipient.domain or self._hostname
         address = recipient.address if recipient.domain else f"{recipient.address}@{domain}"
@@ -57,12 +59,17 @@ class Classifier:
         if author is None:
             return own
         of_author = self.table.classify(domain, size_bytes, author, address)
-        if of_author is None or not (of_author.policy.confines_mail or of_author.binding):
+        author_rule = self.table.find_rule(domain, author, address)
+        if of_author is None or author_rule is None:
+            return own
+        if not (of_author.policy.confines_mail or author_rule.goes_by_author):
             return own
         rule = self.table.find_rule(domain, submission, address)
         if own is None or rule is None:
             return of_author
-        keeps_route = of_author.binding is None and not rule.direct and rule.allowed(_add_rules(own, of_author).policy)
+        has_host = not rule.direct and rule.allowed(_add_rules(own, of_author).policy)
+        has_other_hosts = author_rule.goes_by_author and not set(own.exits) <= set(of_author.exits)
+        keeps_route = has_host and of_author.binding is None and not has_other_hosts
         return _add_rules(own, of_author) if keeps_route else _add_rules(of_author, own)
 
     def class_of(self, recipient: Recipient) -> str:
@@ -99,7 +106,28 @@ class Classifier:
         regrouping = self.regroup(claim)
         wanted = {(group.class_id, group.priority, group.policy) for group in regrouping.groups}
         delivery = claim.delivery
-        return None if wanted == {(delivery.class_id, delivery.priority, delivery.policy)} else regrouping
+        if wanted != {(delivery.class_id, delivery.priority, delivery.policy)}:
+            return regrouping
+        has_other_hosts = delivery.wait.route is not None and delivery.wait.routed_by == self._node_id
+        return regrouping if has_other_hosts and regrouping.groups[0].wait is not None else None
+
+    def note_route(self, wait: Wait, destination: DestinationClass | None) -> Wait:
+        """Return a delivery's record with the hosts of its route here, after it has kept those of a missing route."""
+        own = destination.route if destination is not None else None
+        if wait.route is None and own is None:  # a route that catches all mail
+            return wait
+        is_foreign = wait.routed_by != self._node_id
+        if wait.route is not None and is_foreign and not self.table.has_route(wait.route, own):
+            wait = _keep_to(wait, wait.route)
+        return replace(wait, route=own, routed_by=self._node_id if own is not None else "")
+
+    def adopt(self, claim: Claim) -> Claim:
+        """Return a delivery from another queue, bound to its route's hosts if this node lacks the route."""
+        wait = claim.delivery.wait
+        if wait.route is None or wait.routed_by == self._node_id:
+            return claim
+        destination, _ = next(iter(self._group_stored(claim).values()))
+        return replace(claim, delivery=claim.delivery.but(wait=self.note_route(wait, destination)))
 
     def group_chosen(self, class_id: str, recipients: Sequence[Recipient]) -> Groups | None:
         """Return recipients as one group in the class that an operator chose, or None if there is no such class."""
@@ -113,7 +141,15 @@ class Classifier:
             self.table.find_rule(item.domain or self._hostname, submission, item.address)
             for item in claim.delivery.recipients
         )
-        return tuple({rule.name: None for rule in rules if rule is not None and rule.name in submission.selected})
+        selected = self.table.list_selected(submission)
+        return tuple({rule.name: None for rule in rules if rule is not None and rule.name in selected})
+
+    def _group_stored(self, claim: Claim) -> Groups:
+        delivery = claim.delivery
+        entry = claim.entry
+        size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
+        groups = self.group_chosen(delivery.wait.chosen_class, delivery.recipients)
+        return groups or self.group(delivery.recipients, size_bytes, entry.submission, find_author(entry))
 
     def regroup(self, claim: Claim) -> Reclassification:
         """Divide the recipients of a stored delivery into the classes that they have now.
@@ -122,9 +158,7 @@ class Classifier:
         """
         delivery = claim.delivery
         entry = claim.entry
-        size_bytes = routed_bytes(entry.data.size_bytes, bool(entry.trace))
-        groups = self.group_chosen(delivery.wait.chosen_class, delivery.recipients)
-        groups = groups or self.group(delivery.recipients, size_bytes, entry.submission, find_author(entry))
+        groups = self._group_stored(claim)
         carried = ANY_WAY if entry.global_id.startswith(self._node_id) else delivery.policy
         token = delivery.transfer_token
         whole = len(groups) == 1
@@ -135,6 +169,7 @@ class Classifier:
                 token if whole else split_token(token, members),
                 choose_priority(destination, delivery.priority),
                 choose_policy(destination, carried),
+                wait if (wait := self.note_route(delivery.wait, destination)) != delivery.wait else None,
             )
             for class_id, (destination, members) in groups.items()
         )
@@ -163,6 +198,16 @@ def choose_policy(destination: DestinationClass | None, carried: RoutePolicy = A
     if destination is None:
         return carried
     return destination.policy if carried in (ANY_WAY, destination.policy) else destination.policy.combine(carried)
+
+
+def _keep_to(wait: Wait, route: RouteHosts) -> Wait:
+    """Return a delivery's record with the binding that it needs at a node without its route."""
+    binding = wait.binding
+    if binding is None:
+        return replace(wait, binding=route.binding, bound_by=wait.routed_by)
+    if binding.awaits:  # the sinks alone could leave it to a route of this node
+        return replace(wait, binding=replace(binding, needs=(*binding.needs, f"{ROUTE}{route.name}")))
+    return wait
 
 
 def _add_rules(destination: DestinationClass, other: DestinationClass) -> DestinationClass:

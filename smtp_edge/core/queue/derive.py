@@ -106,7 +106,7 @@ def find_author(entry: QueueEntry) -> Submission | None:
     has_first_sender = origin.sender in (entry.envelope.sender, "")
     if has_first_sender or entry.trace or is_report(entry):
         return None
-    return Submission(origin.sender, origin.user, origin.stranger, origin.selected)
+    return Submission(origin.sender, origin.user, origin.stranger, origin.selected, origin.selectors)
 
 
 def is_report(entry: QueueEntry) -> bool:

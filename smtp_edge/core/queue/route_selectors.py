@@ -2,7 +2,7 @@
 
 Only the first node knows the listener, and the header is not at hand whenever mail is classified again. So these
 conditions are tested once. The names of the routes that they select stay with the message, in the queue and on its way
-to other nodes (`Submission.selected`).
+to other nodes (`Submission.selected`). The queue also keeps what has selected them, in case a route is renamed.
 """
 
 from collections.abc import Iterable
@@ -36,7 +36,7 @@ class RouteSelectors:
             rule.name
             for rule, fields in self._rules
             if (not rule.listeners or listener in rule.listeners)
-            and not (stranger and _is_closed_to_strangers(rule, listener))
+            and not (stranger and rule.is_closed_to_strangers(listener))
             and (not fields or _matches_any(fields, headers))
         )
 
@@ -44,10 +44,6 @@ class RouteSelectors:
 def _matches_any(fields: Iterable[tuple[str, PatternSet]], headers: Headers) -> bool:
     """Return True if one of some header fields, given by name, has a value that matches its patterns."""
     return any(patterns.matches(value) for name, patterns in fields for value in headers.all(name))
-
-
-def _is_closed_to_strangers(rule: RouteRule, listener: str) -> bool:
-    return listener in rule.closed_listeners or (bool(rule.headers) and not rule.for_strangers)
 
 
 def _compile(headers: Iterable[str]) -> list[tuple[str, PatternSet]]:

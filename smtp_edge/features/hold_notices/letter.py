@@ -4,9 +4,11 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from email.utils import format_datetime
 
+from smtp_edge.base.smtp.headers.message_id import find_message_id
 from smtp_edge.base.smtp.headers.subject import find_subject
 from smtp_edge.base.smtp.mime.transfer_encoding import encode_quoted_printable
 from smtp_edge.core.dispatch.dsn import Reporter
+from smtp_edge.core.dispatch.dsn.quoting import UNKNOWN_WAY, ReportWay, may_quote
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.envelope import Recipient
 from smtp_edge.reply import CONTROL_CHARACTERS
@@ -15,8 +17,10 @@ from smtp_edge.sinks.api import Mail
 VALUE_CHARACTERS_MAX = 300
 
 
-def build_notice(listed: Sequence[Claim], count: int, to: str, reporter: Reporter, at: datetime) -> Mail:
-    """Build the notice about `count` messages, of which those that are `listed` are described."""
+def build_notice(
+    listed: Sequence[Claim], count: int, to: str, reporter: Reporter, at: datetime, way: ReportWay = UNKNOWN_WAY
+) -> Mail:
+    """Build the notice about `count` messages, of which those that are `listed` are described. It will take `way`."""
     hostname = reporter.hostname
     summary = f"{count} new {'message is' if count == 1 else 'messages are'} held at {hostname}"
     header = [
@@ -38,19 +42,23 @@ def build_notice(listed: Sequence[Claim], count: int, to: str, reporter: Reporte
         "",
     ]
     for claim in listed:
-        lines += _describe(claim)
+        lines += _describe(claim, way)
     if count > len(listed):
         lines += [f"Not listed here: {count - len(listed)} more.", ""]
     lines += ["To list all held mail:", "    smtpmesh queue --state held"]
     return Mail("", (Recipient(to),), _join(header) + b"".join(encode_quoted_printable([_join(lines)])))
 
 
-def _describe(claim: Claim) -> Iterator[str]:
+def _describe(claim: Claim, way: ReportWay) -> Iterator[str]:
     entry = claim.entry
+    if may_quote(entry, [claim.delivery.restriction], way):
+        title = {"Subject": find_subject(entry.data.header)}
+    else:
+        title = {"Message-ID": find_message_id(entry.received_field + entry.data.header)}
     values = {
         "Sender": entry.envelope.sender or "<>",
         "To": ", ".join(recipient.address for recipient in claim.delivery.recipients),
-        "Subject": find_subject(entry.data.header),
+        **title,
         "Reason": claim.delivery.wait.summary,
     }
     for name, value in values.items():

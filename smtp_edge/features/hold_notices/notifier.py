@@ -17,6 +17,7 @@ from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.health.stuck_mail import compute_pause
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import is_hold_notice
+from smtp_edge.core.dispatch.originator import Originator
 from smtp_edge.core.queue.derive import HOLD_NOTICE
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key
 from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
@@ -84,7 +85,8 @@ class HoldNotifier:
         listed, count = await self._read(sorted(held - before.keys))
         if listed:
             reporter = self._context.configuration.reporting.reporter
-            queue_id = await self._submit(build_notice(listed, count, address, reporter, at), HOLD_NOTICE)
+            way = await Originator(self._context).foresee_notice(address, HOLD_NOTICE)
+            queue_id = await self._submit(build_notice(listed, count, address, reporter, at, way), HOLD_NOTICE)
             # Event hold_notice.queued: A notice about mail that sinks hold was queued for `queue.hold_notices_to`.
             log.info("hold_notice.queued", queue_id=queue_id, messages=count)
         if held != before.keys:

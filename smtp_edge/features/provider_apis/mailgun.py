@@ -23,14 +23,27 @@ TEXTS = {
     "not allowed to send|domain not found|sandbox subdomains": Meaning.ACCOUNT,
     "^'?to'? parameter is not a valid address": Meaning.RECIPIENT,
     "^'?(from|cc)'? parameter is": Meaning.UNSUITABLE,
+    "^(invalid )?'?(o:)?(deliverytime|deliver-within|time-zone-localize)": Meaning.UNSUITABLE,
 }
+OPTIONS = {
+    "X-Mailgun-Require-TLS": "o:require-tls",
+    "X-Mailgun-Skip-Verification": "o:skip-verification",
+    "X-Mailgun-Drop-Message": "o:testmode",
+    "X-Mailgun-Deliver-By": "o:deliverytime",
+    "X-Mailgun-Deliver-Within": "o:deliver-within",
+    "X-Mailgun-Delivery-Time-Optimize-Period": "o:deliverytime-optimize-period",
+    "X-Mailgun-Time-Zone-Localize": "o:time-zone-localize",
+}
+"""The parameters for the header fields that restrict a delivery. Mailgun documents those fields only for SMTP."""
 
 
 def build_request(host: SmartHostSettings, mail: Mail, credentials: Credentials, at: datetime) -> Request:  # noqa: ARG001
     """Build a request with a form (RFC 7578) that has a field `to` for each recipient, and the message as a file."""
     boundary = hashlib.sha256(mail.content).hexdigest()  # no sender can put this into the message to add a field
     start = f"--{boundary}\r\nContent-Disposition: form-data; name="
-    fields = "".join(f'{start}"to"\r\n\r\n{address}\r\n' for address in mail.recipients)
+    values = [("to", address) for address in mail.recipients]
+    values += [(option, value) for name, option in OPTIONS.items() if (value := mail.find_field(name))]
+    fields = "".join(f'{start}"{name}"\r\n\r\n{value}\r\n' for name, value in values)
     head = f'{fields}{start}"message"; filename="message"\r\n\r\n'
     tail = f"\r\n--{boundary}--\r\n"
     headers = {

@@ -2,6 +2,7 @@
 
 import enum
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -28,6 +29,12 @@ class Mail:
     sender: str
     recipients: Sequence[str]
     content: bytes
+
+    def find_field(self, name: str) -> str:
+        """Return the unfolded value of the first header field with this name, or an empty string."""
+        header = b"\r\n" + self.content[: (self.content.find(b"\r\n\r\n") + 1) or None]
+        found = re.search(rb"\n%b[ \t]*:(.*(?:\n[ \t].*)*)" % name.encode(), header, re.IGNORECASE)
+        return " ".join(found[1].decode("utf-8", "replace").split()) if found else ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -195,10 +195,20 @@ def find_broken(before: Sequence[Field], after: Sequence[Field]) -> tuple[str, .
     return tuple(sorted(broken))
 
 
+def list_signed_names(fields: Sequence[Field]) -> set[str]:
+    """Return the lower-case names of the fields that a DKIM or ARC signature in a header covers."""
+    signatures = (field for field in fields if field.key in (*DKIM_FIELDS, *ARC_FIELDS))
+    return {name for field in signatures for name in _signed_names(field.value)}
+
+
+def read_tags(value: str) -> dict[str, str]:
+    """Return the tags of a signature field, without their blanks."""
+    return dict(tag.partition("=")[::2] for tag in "".join(value.split()).split(";"))
+
+
 def _signed_names(value: str) -> list[str]:
     """Return the lower-case field names in the `h=` tag of a DKIM signature, with their repetitions."""
-    tags = dict(tag.partition("=")[::2] for tag in "".join(value.split()).split(";"))
-    return [name.lower() for name in tags.get("h", "").split(":") if name]
+    return [name.lower() for name in read_tags(value).get("h", "").split(":") if name]
 
 
 def _select_signed(fields: Sequence[Field], name: str, names: Sequence[str]) -> list[bytes]:

@@ -36,7 +36,7 @@ def one_input(data: bytes) -> None:
     entry = QueueEntry("0ABCdefGHI12", AT, AT, envelope, MailData(len(stuffed), stuffed, header=header))
     reporter = Reporter("relay.example", "a" * 32, lambda _: "0ABCdefGHI99", timedelta(days=5))
     result = RecipientResult(recipient, RecipientAction.FAILED, Reply(550, reply, "5.1.1"), "mx[192.0.2.1]:25")
-    bounce = build_dsn(reporter, entry, [result], at=AT)
+    bounce = build_dsn(reporter, entry, [result], (), at=AT)
     assert bounce is not None
     assert bounce.complete is not None
     for form in (bounce, bounce.complete()):

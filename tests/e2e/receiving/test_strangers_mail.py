@@ -111,7 +111,7 @@ def test_only_the_provider_does_not_get_a_strangers_instructions(scene: Scene, t
     scene.send(STRANGER, to, subject, body=body)
     sent = wait_for(scene.provider, subject)
     assert (list_instructions(sent), sent.body.decode()) == (["X-SES-X: ours"], body)
-    assert sent.data.count(b" recipients\r\n") == INSTRUCTIONS.count(" recipients") - 1
+    assert b" recipients\r\n" not in sent.data, "the fields for other providers are removed too"
     assert INSTRUCTIONS.encode() in wait_for(scene.store, subject).data
     wait_until(lambda: not any((scene.relay.data_dir / "queue/spool").glob("*[0-9a-f]" * 8)), 30, "no copy is left")
 

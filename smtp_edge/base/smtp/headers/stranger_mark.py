@@ -2,10 +2,12 @@
 
     X-smtpmesh-Stranger: yes             in a file of the `archive` sink, and in the output of `queue cat`
     X-smtpmesh-Stranger: from=ADDRESS    in incoming mail whose From address could pass for one of ours
+    X-smtpmesh-Stranger: fields          in incoming mail with fields that a provider would obey
 
 Whoever submits a message with the first form counts as a stranger. The second holds only while From has that address,
-so that a list manager behind the node, which replaces From, gets its posts signed. The field can only take rights away,
-so nobody gains by forging it.
+so that a list manager behind the node, which replaces From, gets its posts signed. The third concerns only the fields
+for providers, which a content filter or a mailbox's redirect would bring back. The field can only take rights away, so
+nobody gains by forging it.
 """
 
 import re
@@ -14,10 +16,11 @@ from urllib.parse import quote
 
 from router.addresses import canonical_address
 from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
-from smtp_edge.config.provider_fields import ANY_PROVIDER
+from smtp_edge.config.provider_fields import has_instructions
 from smtp_edge.envelope import HEADER_KEPT_MAX
 
 MARK = b"X-smtpmesh-Stranger: yes\r\n"
+FIELDS_MARK = b"X-smtpmesh-Stranger: fields\r\n"
 AUTHORS_MAX = 10
 """A message with more From addresses gets `MARK` instead of a field for each."""
 ADDRESS_CHARACTERS_MAX = 900
@@ -29,12 +32,22 @@ _FROM = re.compile(rb"^From[ \t]*+:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MU
 
 def is_marked(header: bytes) -> bool:
     """Return True if a message is a stranger's by its stored header, whichever client submits it."""
-    marks = set(_MARKS.findall(header)) if b"tranger:" in header else ()
+    marks = set(_MARKS.findall(header)) - {b"fields"} if b"tranger:" in header else ()
     if not marks:
         return False
     if b"yes" in marks or len(header) >= HEADER_KEPT_MAX:  # From may stand beyond the part that is kept
         return True
     return any(_name_author(author) in marks for author in _list_authors(header))
+
+
+def has_foreign_fields(header: bytes) -> bool:
+    """Return True if the fields for providers in a stored header are a stranger's, whichever client submits it."""
+    return b"tranger:" in header and (b"fields" in _MARKS.findall(header) or is_marked(header))
+
+
+def mark_fields(header: bytes) -> bytes:
+    """Return what to put before the stored header of a stranger's message, if it may have fields for a provider."""
+    return FIELDS_MARK if len(header) >= HEADER_KEPT_MAX or has_instructions(header) else b""
 
 
 def mark_authors(header: bytes, is_ours: Callable[[str], bool] = lambda _address: True) -> list[bytes]:
@@ -54,7 +67,7 @@ def mark_instructions(header: bytes) -> bytes:
 
     That is the mark if the header has fields that a provider would obey, and otherwise nothing.
     """
-    return MARK if ANY_PROVIDER.search(header) else b""
+    return MARK if has_instructions(header) else b""
 
 
 def _list_authors(header: bytes) -> list[str]:

@@ -16,7 +16,7 @@ from router.binding import Binding
 from router.policy import ANY_WAY, RoutePolicy
 from router.value import replace
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES
+from smtp_edge.config.own_classes import EXPANSION, OWN_CLASSES, REFUSED
 from smtp_edge.config.provider_demands import has_provider_fields
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.early_answers import EarlyQuestion
@@ -57,6 +57,8 @@ OPEN_MAX = 25
 """Most open questions about new mail. With more, a slow sink would have no room for those of the scheduler."""
 TOGETHER_MAX = 16
 """Most deliveries of one message, such as the copies of a list, about which the sinks are asked at once."""
+NOT_ROUTED = (EXPANSION, REFUSED)
+"""The classes of mail that takes no route as it is. Its restriction is for its second copy and its reports."""
 
 
 @dataclass(slots=True)
@@ -102,7 +104,7 @@ class Restrictor:
         if configuration.sinks.advises or len(header) >= HEADER_KEPT_MAX or has_provider_fields(header):
             return True
         find_binding = configuration.classifier.table.find_binding
-        return any(item.class_id == EXPANSION or find_binding(item.class_id) for item in new.deliveries)
+        return any(item.class_id in NOT_ROUTED or find_binding(item.class_id) for item in new.deliveries)
 
     async def restrict_new(self, new: NewEntry, *, client_waits: bool = False) -> NewEntry:
         """Return a new message with the restriction of each delivery. Raises MailDataLost.
@@ -138,6 +140,7 @@ class Restrictor:
                 transfer_token=group.transfer_token,
                 priority=group.priority,
                 policy=group.policy,
+                wait=replace(blank.wait, route=(group.wait or wait).route, routed_by=(group.wait or wait).routed_by),
             )
             for group in plan.groups
         )
@@ -157,18 +160,18 @@ class Restrictor:
 
     async def _restrict_some(self, claims: Sequence[Claim], until: float, first_copy: int) -> list[QueuedDelivery]:
         """Return the restricted deliveries that some new ones become, numbered from `first_copy`."""
-        parts = await self._ask_until((claim for claim in claims if claim.delivery.class_id != EXPANSION), until)
+        parts = await self._ask_until((claim for claim in claims if claim.delivery.class_id not in NOT_ROUTED), until)
         deliveries = [self._conclude(part, copy) for copy, part in enumerate(parts, first_copy)]
         for claim in claims:
-            if claim.delivery.class_id == EXPANSION:
+            if claim.delivery.class_id in NOT_ROUTED:
                 restricted = claim.delivery.restrict(await self._foresee(claim, until), self._context.node_id)
                 deliveries.append(restricted.but(copy=first_copy + len(deliveries)))
         return deliveries
 
     async def _foresee(self, claim: Claim, until: float) -> Restriction:
-        """Return the restriction of mail that awaits expansion, from the rules for its present recipients.
+        """Return the restriction of mail that awaits expansion or its bounce, from the rules for its recipients.
 
-        Its targets are not known yet. So if any rule applies, it waits for a node that has the sinks and routes.
+        An alias's targets are not known yet. So if any rule applies, it waits for a node that has the sinks and routes.
         """
         delivery = claim.delivery
         groups = self._context.configuration.classifier.regroup(claim).groups
@@ -177,7 +180,9 @@ class Restrictor:
         policy = reduce(
             RoutePolicy.combine, (replace(group.policy, above_bytes=0) for group in groups), delivery.policy
         )
-        bindings = (restrict(self._context, part.waiting, _read_advice(part)).binding for part in parts)
+        bindings = {restrict(self._context, part.waiting, _read_advice(part)).binding for part in parts}
+        if delivery.class_id == REFUSED and len(bindings) == 1:
+            return Restriction(policy, bindings.pop())
         has_hosts = any(binding is not None and not binding.provider for binding in bindings)
         if not (has_hosts or policy.confines_mail):
             return UNRESTRICTED
@@ -210,7 +215,7 @@ class Restrictor:
         now = context.now()
         waiting = WaitingDelivery(claim, now, now - (context.clock() - claim.entry.received_at).total_seconds())
         inherited = find_inherited(context, claim)
-        is_decided = inherited is not None and not inherited.avoided
+        is_decided = inherited is not None and inherited.is_final
         if is_decided or not sinks.advises or claim.delivery.class_id in OWN_CLASSES:
             yield _Part(waiting)
             return

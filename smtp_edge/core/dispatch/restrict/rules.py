@@ -18,7 +18,7 @@ routes that undecided mail needs, or if its own rules arrive at the same hosts. 
 
 from collections.abc import Iterable, Sequence
 
-from router.binding import Binding, BoundExit
+from router.binding import ROUTE, SINK, Binding, BoundExit
 from router.class_ids import DIRECT_PREFIX, split_class_id
 from router.decision import PEER
 from router.value import replace
@@ -30,15 +30,11 @@ from smtp_edge.core.queue.restriction import Restriction, allow_the_same
 from smtp_edge.sinks.api import Route, Unreachable
 from smtp_edge.sinks.engine.advice import Advice
 
-SINK = "sink "
-ROUTE = "route "
-"""The prefixes of the names in `Binding.needs`."""
-
 
 def restrict(context: Context, waiting: WaitingDelivery, advice: Advice | None) -> Restriction:
     """Return the restriction of a delivery. `advice` is None if the sinks have yet to answer."""
     inherited = find_inherited(context, waiting.claim)
-    if inherited is not None and not inherited.avoided:
+    if inherited is not None and inherited.is_final:
         return waiting.claim.delivery.restriction
     return _apply_rules(context, waiting, advice, inherited)
 

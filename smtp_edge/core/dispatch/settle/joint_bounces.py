@@ -31,6 +31,7 @@ from smtp_edge.core.queue.entry import (
     Settlement,
 )
 from smtp_edge.core.queue.history_events import EXPANSION
+from smtp_edge.core.queue.restriction import Restriction
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import Wait
 
@@ -70,14 +71,17 @@ class Failures:
     drafts: dict[Key, tuple[RecipientResult, ...]] = field(default_factory=dict)
     writes: list[asyncio.Event] = field(default_factory=list)
     """For each draft, an event that is set when its write has ended."""
+    restrictions: set[Restriction] = field(default_factory=set)
+    """Those of the deliveries that have a draft."""
 
-    def add(self, settlement: Settlement) -> Settlement:
+    def add(self, claim: Claim, settlement: Settlement) -> Settlement:
         """Record an outcome, and return it with a draft in place of its bounce."""
         bounce, *events = settlement.reports
         draft = _build_draft(bounce, self.until_at + DRAFT_MARGIN)
         self.drafts[draft.entry.queue_id, 0] = settlement.told
         self.told.add((settlement.queue_id, settlement.copy))
         self.queue_ids.add(settlement.queue_id)
+        self.restrictions.add(claim.delivery.restriction)
         return replace(settlement, reports=(draft, *events))
 
 
@@ -102,7 +106,7 @@ class JointBounces:
         written = asyncio.Event()
         failures.writes.append(written)
         try:
-            await write(failures.add(settlement))
+            await write(failures.add(claim, settlement))
         finally:
             written.set()
 
@@ -126,7 +130,7 @@ class JointBounces:
             first, _ = endings[indexes[0]]
             failures = Failures(first, first.entry, at, first.entry.queue_id, set(), awaits_other_routes=False)
             for index in indexes:
-                settlements[index] = failures.add(settlements[index])
+                settlements[index] = failures.add(*endings[index])
             joined.append(failures)
         yield settlements
         for failures in joined:
@@ -224,7 +228,8 @@ class JointBounces:
     async def _build_joint(self, failures: Failures, drafts: Sequence[Claim]) -> NewEntry:
         context = self._context
         results = [result for draft in drafts for result in failures.drafts[draft.key]]
-        bounce = build_dsn(context.configuration.reporting.reporter, failures.entry, results, at=context.clock())
+        reporter = context.configuration.reporting.reporter
+        bounce = build_dsn(reporter, failures.entry, results, failures.restrictions, at=context.clock())
         assert bounce is not None  # each failure had a bounce of its own
         (finished,) = await Originator(context).finish([bounce])
         return finished

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from gossip.linkstate import TlsLevel
 from router.decision import MX, Hop
 from smtp_edge.base.runtime.tls_context import describe_session
 from smtp_edge.config.settings import MxSettings
@@ -271,6 +272,8 @@ def suits(connection: SmtpConnection, job: DeliveryJob, *, verified: bool) -> bo
     envelope = job.envelope
     demands_tls = envelope.requiretls and envelope.sender
     if demands_tls and not (verified and "requiretls" in connection.extensions):
+        return False
+    if job.tls_min and not (verified if job.tls_min is TlsLevel.VERIFIED else connection.tls):
         return False
     limits = connection.limits
     if limits is NO_LIMITS or not limits.rcpt_domain_max or len(connection.domains) < limits.rcpt_domain_max:

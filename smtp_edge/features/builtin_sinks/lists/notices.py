@@ -122,7 +122,7 @@ class ListNotices:
     def write_all(self, effects: Sequence[Effect], held_copy: HeldCopy | None = None) -> list[Mail]:
         """Compose the notices for the effects of one message. Its skipped lines go into the first one to its author.
 
-        A notice about a held post needs its `held_copy`.
+        A notice about a held post attaches its `held_copy`, which is None if the post must not be shown.
         """
         skipped = [effect for effect in effects if effect[0] == "skipped"]
         notices = [self._write(effect, held_copy) for effect in effects if effect[0] != "skipped"]
@@ -166,18 +166,17 @@ class ListNotices:
         """
         match effect:
             case ("held", author, subject, reason, approve, refuse, *deciding):  # 0.7.0 stored no third token
-                assert held_copy is not None
-                attached = "The post" if held_copy.is_whole else "Only the start of the post's text"
                 text = (
                     f"A post to {self._of.address} waits for you: {reason}.\n\n"
                     f"  From:     {author}\n  Subject:  {subject}\n\n"
-                    f"{attached} is attached.\n{_HOW_TO_DECIDE}\n\n"
+                    f"{_describe_copy(held_copy)}\n{_HOW_TO_DECIDE}\n\n"
                     f"Any mail to this address also approves it:\n  {self._of.address_of(Role.CONFIRM, approve)}\n"
                     f"Any mail to this address refuses it:\n  {self._of.address_of(Role.CONFIRM, refuse)}\n\n"
                     "If nobody decides, it is removed in a month."
                 )
                 by = self._of.address_of(Role.CONFIRM, *deciding)
-                return _Notice(self._of.owners, f"{self._of.name}: a post waits", text, by, post=held_copy.content)
+                post = held_copy.content if held_copy is not None else b""
+                return _Notice(self._of.owners, f"{self._of.name}: a post waits", text, by, post=post)
             case ("undecided", to, token):
                 text = f"Your reply has decided nothing.\n{_HOW_TO_DECIDE}"
                 by = self._of.address_of(Role.CONFIRM, token)
@@ -231,6 +230,12 @@ class ListNotices:
         recipients = tuple(Recipient(address, notify=Notify.NEVER) for address in to)
         header = b"".join(make_field(name, value).raw for name, value in fields)
         return Mail(self._of.address_of(Role.BOUNCES), recipients, header + content)
+
+
+def _describe_copy(held_copy: HeldCopy | None) -> str:
+    if held_copy is None:
+        return "The post is not attached, because its author has demanded TLS for it."
+    return "The post is attached." if held_copy.is_whole else "Only the start of the post's text is attached."
 
 
 def _attach(letter: EmailMessage, post: bytes) -> bytes:

@@ -41,7 +41,7 @@ def test_the_sentences_belong_to_rules_that_the_router_has_and_cover_them() -> N
         *(Obstacle.ROUTE_POLICY, Obstacle.CARRIED_POLICY, Obstacle.SUSPENDED, Obstacle.OBJECTING_EXIT_DOWN),
         *(Obstacle.LOOKING_UP, Obstacle.SITE_BUSY, Obstacle.SITE_THROTTLED, Obstacle.SITE_EXHAUSTED),
         *(Rule.NAMED, Obstacle.IN_DOUBT, Obstacle.NAMED_HOP_DOWN, Obstacle.NAMED_HOP_BARRED),
-        *(Obstacle.ADDRESS_BLOCKED, Obstacle.EXIT_BARRED, Obstacle.DECLINED),
+        *(Obstacle.ADDRESS_BLOCKED, Obstacle.EXIT_BARRED, Obstacle.DECLINED, Obstacle.BREACH),
         *(Obstacle.UNDECIDED, Obstacle.ALL_AVOIDED, Obstacle.LINE_FULL, Obstacle.ONWARD_LINE_FULL),
     }
     assert RULES.keys() - rules == {

@@ -69,3 +69,18 @@ def test_each_field_is_one_that_a_stranger_may_not_send_to_its_provider():
 @given(st.sampled_from(sorted(JSON_FIELDS)), st.binary() | st.text('{}[]":,01 =?filterstoqb').map(str.encode))
 def test_any_value_gives_an_answer(name, value):
     assert set(list_demanded_providers(name + b":" + value)) <= {JSON_FIELDS[name][0]}
+
+
+@pytest.mark.parametrize(
+    ("field", "usual", "urgent"),
+    [
+        ("X-Mailgun-Require-TLS: True", ("mailgun",), ("mailgun",)),
+        ("X-Mailgun-Require-TLS: false", (), ()),
+        ("X-Mailgun-Deliver-Within: 30m", ("mailgun",), ()),
+        ("X-PM-Message-Stream: broadcast", ("postmark",), ()),
+        ("X-PM-Message-Stream: outbound", (), ()),
+    ],
+)
+def test_a_field_that_restricts_the_delivery_demands_its_provider(field, usual, urgent) -> None:
+    header = f"{field}\r\n\r\n".encode()
+    assert (list_demanded_providers(header), list_demanded_providers(header, is_urgent=True)) == (usual, urgent)

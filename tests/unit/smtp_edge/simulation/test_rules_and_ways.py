@@ -13,12 +13,14 @@ from router.policy import RoutePolicy
 from smtp_edge.core.queue.derive import Derivation, is_report
 from smtp_edge.envelope import Origin
 from smtp_edge.tools.resend_routes import ResendRoutes
-from tests.unit.smtp_edge.simulation.rules_and_ways import ALL_RULES, ORIGINS, RULES, STEPS, TEXT, Way, is_from, play
+from tests.unit.smtp_edge.simulation.rules_and_ways import ALL_RULES, ORIGINS, STEPS, TEXT, Way, is_from, play
 
 pytestmark = pytest.mark.slow
 
 EXEMPT = {
-    **{(Way.REPORT, rule): "a report must arrive, and only a policy keeps the text out" for rule in RULES["binding"]},
+    (Way.REPORT, "undecided"): "the mail is never attempted",
+    **{(way, "requiretls"): "the queue has it in the envelope" for way in Way},
+    **{(way, "selectors"): "a peer's routes may be others, and a rename is in `test_marked_text.py`" for way in Way},
     (Way.ANSWER, "provider"): "an answer has a header of its own",
     (Way.FILE, "provider"): "the file has the header",
     (Way.IMPORT, "transit"): "the operator puts the mail on that node",

@@ -113,7 +113,7 @@ def test_the_mail_of_a_login_is_not_sent_without_it(server: Keeper, words: tuple
 
 
 def test_only_the_refused_recipient_of_a_message_is_left(server: Keeper) -> None:
-    def refuse_books(_sender: str, recipients: list[str], _content: bytes) -> submit.TestMail:
+    def refuse_books(_sender: str, recipients: list[str], _content: bytes, _requiretls: bool) -> submit.TestMail:
         codes = [250, *(452 if to == "books@a.test" else 250 for to in recipients), 250]
         return submit.TestMail("", "", [submit.StepReply("", code, "") for code in codes])
 

@@ -44,7 +44,9 @@ def test_the_age_arrives_to_the_millisecond() -> None:
     assert parse_transfer(dict(word.split("=") for word in build_parameters(transfer))).age_ms == 750
     assert parse_frame(build_frame(new.entry.envelope, transfer, b"x")[LENGTH_BYTES:])[1] == transfer
     lifetimes = RouteLifetimes(classifier.table, "b.test", 86400)
-    configuration = SimpleNamespace(hostname="b.test", lifetime=timedelta(days=1), route_lifetimes=lifetimes)
+    configuration = SimpleNamespace(
+        hostname="b.test", lifetime=timedelta(days=1), route_lifetimes=lifetimes, classifier=classifier
+    )
     context = SimpleNamespace(clock=lambda: AT, new_queue_id=lambda _at: "Q2", configuration=configuration)
     arrived = build_entry(context, message(transfer=transfer), {}, Submission(""), NO_RECORD, claimed=False)
     assert arrived.entry.received_at == AT - age

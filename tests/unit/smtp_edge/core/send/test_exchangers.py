@@ -688,3 +688,11 @@ async def test_places_are_found_lazily() -> None:
         await made.send()
         await asyncio.sleep(0)
         assert not any("b.test" in question for question in made.table.asked)
+
+
+async def test_a_deliverys_own_tls_min_holds_for_it_alone() -> None:
+    async with smtp_servers(Script(), Script()) as servers, lab(TWO, servers[0].port) as made:
+        assert (await made.send()).kind is ACCEPTED  # it leaves an open connection without TLS
+        strict = await send_and_wait(made.client, made.target(), replace(job(), tls_min=TlsLevel.ENCRYPTED))
+        assert (strict.kind, strict.reply.code, strict.reply.status) == (OutcomeKind.MESSAGE_REFUSED, 454, "4.7.5")
+        assert ((await made.send()).kind, bodies(servers)) == (ACCEPTED, [2, 0])

@@ -46,7 +46,7 @@ def result(
 
 
 def report(entry: QueueEntry, *results: RecipientResult, reporter: Reporter = REPORTER) -> NewEntry | None:
-    new = build_dsn(reporter, entry, results or (result(reply=UNKNOWN),), at=AT)
+    new = build_dsn(reporter, entry, results or (result(reply=UNKNOWN),), (), at=AT)
     return new.complete() if new is not None and new.complete is not None else new
 
 

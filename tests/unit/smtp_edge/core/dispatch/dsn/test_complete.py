@@ -52,7 +52,7 @@ def test_bounce_returns_only_the_header_if_the_content_may_be_the_cause(text: st
     (recipient, *_) = entry.envelope.recipients
     failure = RecipientResult(recipient, RecipientAction.FAILED, reply, blames_content=reading.may_be_verdict)
     reporter = Reporter("relay.test", "node", lambda _: "Q2", timedelta(days=1))
-    bounce = build_dsn(reporter, entry, [failure], at=entry.received_at)
+    bounce = build_dsn(reporter, entry, [failure], (), at=entry.received_at)
     assert (bounce.complete is not None) is is_whole
     assert (b"Only the header of the message is returned" in bounce.entry.data.inline) is not is_whole
 

@@ -184,12 +184,14 @@ def test_a_failed_report_goes_once_to_the_configured_postmaster() -> None:
 
 
 @pytest.mark.rfc("8689 5a")
-def test_a_report_on_mail_that_requires_tls_requires_it_too_and_returns_the_header_only() -> None:
+def test_a_report_on_mail_that_requires_tls_requires_it_too_and_returns_only_its_id() -> None:
     entry = build_entry(envelope=Envelope("anna@sender.example", (BERT,), ret="FULL", requiretls=True))
-    new = report(entry)
+    content = b"Message-ID: <1@sender.example>\r\nSubject: secret\r\n\r\nsecret\r\n"
+    new = report(entry.but(data=MailData(len(content), inline=content, header=content.removesuffix(b"secret\r\n"))))
     assert new is not None
     assert new.entry.envelope.requiretls
     assert parts(new)[2].get_content_type() == "text/rfc822-headers"
+    assert (b"<1@sender.example>" in new.entry.data.inline, b"secret" in new.entry.data.inline) == (True, False)
 
 
 def test_binary_mail_returns_its_header_without_what_no_text_may_hold() -> None:
@@ -380,7 +382,7 @@ def test_a_relay_without_a_full_name_does_not_claim_to_stand_in_dns() -> None:
 
 def draft(read) -> NewEntry:
     entry = build_entry(envelope=Envelope("anna@sender.example", (BERT,), ret="FULL"))
-    return build_dsn(replace(REPORTER, read=read), entry, [result(reply=UNKNOWN)], at=AT)
+    return build_dsn(replace(REPORTER, read=read), entry, [result(reply=UNKNOWN)], (), at=AT)
 
 
 async def test_returned_message_is_read_and_converted_off_the_event_loop() -> None:

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.control.queue_transitions import OrderAction
+from smtp_edge.core.dispatch import dsn
 from smtp_edge.core.dispatch.dsn import build_dsn
 from smtp_edge.core.dispatch.originator import build_data
 from smtp_edge.core.queue.derive import is_report
@@ -167,7 +168,11 @@ async def test_a_failing_sink_stops_the_mail_of_a_sink_but_no_bounce(tmp_path: P
 
 
 @pytest.mark.parametrize("returned_bytes", [10, 500_000], ids=["in the database", "in a file"])
-async def test_a_bounce_waits_for_its_table_and_then_takes_all_steps(tmp_path: Path, returned_bytes: int) -> None:
+async def test_a_bounce_waits_for_its_table_and_then_takes_all_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, returned_bytes: int
+) -> None:
+    monkeypatch.setattr(dsn, "may_quote", lambda *_: True)  # the bench names a host for all mail, which restricts it
+
     class Table(Broken):
         is_out = True
 
@@ -265,10 +270,10 @@ async def test_a_peer_recognises_a_report_and_a_double_bounce(tmp_path: Path) ->
         reporter, entry = bench.reporting.reporter, build_new("default").entry
     failed = [RecipientResult(Recipient(GONE), RecipientAction.FAILED, NO)]
     for _ in ("bounce", "double bounce"):
-        built = build_dsn(reporter, entry, failed, at=entry.received_at).entry
+        built = build_dsn(reporter, entry, failed, (), at=entry.received_at).entry
         entry = replace(built, client="192.0.2.1 peer", trace=("b" * 32,), first_client=built.submitter)
         assert is_report(entry)
-    assert build_dsn(reporter, entry, failed, at=entry.received_at) is None
+    assert build_dsn(reporter, entry, failed, (), at=entry.received_at) is None
 
 
 async def test_an_outgoing_table_applies_after_aliases_and_bounces_go_to_the_former_sender(tmp_path: Path) -> None:
