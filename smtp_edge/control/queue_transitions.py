@@ -7,6 +7,7 @@ retry     deferred, waiting              due now; attempts and times go on from 
 bounce    anything not under way         failed, and reported to the sender as the sender wishes
 remove    anything not under way         failed, reported to nobody: the operator takes the responsibility
 move      anything not under way         the same in another class, where it stays; due now unless it is held
+requeue   anything not under way         replaced by a message that is rewritten and signed again (`requeue`)
 
 A stop or a limit releases only its own hold. An operator releases the selected hold or else the latest one, and during
 a stop only the operator's. Every order leaves a note in the history with the operator's name. A delivery in doubt stays
@@ -18,6 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from router.binding import RouteHosts
 from router.value import replace
 from smtp_edge.base.monitoring.amounts import join_some
 from smtp_edge.core.dispatch.dsn import Reporting
@@ -42,6 +44,7 @@ NOTES = {
     "bounce": HistoryEvent.BOUNCED,
     "remove": HistoryEvent.REMOVED,
     "move": HistoryEvent.MOVED,
+    "requeue": HistoryEvent.RETRIED,
 }
 
 
@@ -54,8 +57,11 @@ class OrderAction(enum.StrEnum):
     BOUNCE = "bounce"
     REMOVE = "remove"
     MOVE = "move"
+    REQUEUE = "requeue"
 
 
+TRANSITIONS = tuple(action for action in OrderAction if action is not OrderAction.REQUEUE)
+"""The actions that `decide` carries out. A requeue makes a new message instead."""
 _WAITS = frozenset({DeliveryState.QUEUED, DeliveryState.DEFERRED, DeliveryState.CLAIMED})
 _HELD = frozenset({DeliveryState.HELD})
 APPLIES_TO = {
@@ -65,6 +71,7 @@ APPLIES_TO = {
     OrderAction.BOUNCE: _WAITS | _HELD,
     OrderAction.REMOVE: _WAITS | _HELD,
     OrderAction.MOVE: _WAITS | _HELD,
+    OrderAction.REQUEUE: _WAITS | _HELD,
 }
 """The states in which each action is possible. CLAIMED means that the delivery waited in memory and was taken out."""
 
@@ -143,8 +150,12 @@ def decide(
     reporting: Reporting,
     hooks: Hooks,
     target: Restriction = UNRESTRICTED,
+    route: RouteHosts | None = None,
 ) -> OperatorDecision | None:
-    """Return the new state of a delivery, or None if the order does not apply. `target` is that of a move's class."""
+    """Return the new state of a delivery, or None if the order does not apply.
+
+    `target` and `route` are those of a move's class.
+    """
     before = claim.delivery.state
     wait = claim.delivery.wait
     note = order.build_note(at)
@@ -178,9 +189,12 @@ def decide(
         case OrderAction.MOVE:
             moved_by = reporting.reporter.node_id
             freed = replace(wait, chosen_class=order.class_id, binding=target.binding, bound_by=moved_by, named=())
+            freed = replace(freed, route=route, routed_by=moved_by if route is not None else "")
             moved = plan_state(claim, DeliveryState.DEFERRED, note, freed)
             due_at = None if wait.holds else at
             settlement = replace(moved, next_attempt_at=due_at, class_id=order.class_id, policy=target.policy)
+        case OrderAction.REQUEUE:
+            raise ValueError("a requeue needs the sinks, so `QueueCommands` plans it")
     return OperatorDecision(before, _explain(settlement, claim, note, hooks), division)
 
 

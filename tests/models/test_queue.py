@@ -18,7 +18,7 @@ from router.priority import Priority
 from smtp_edge.base.storage.errors import StoreError
 from smtp_edge.config.settings import NodeSettings, RouteSettings, Settings, SmartHostSettings
 from smtp_edge.control.queue_commands import QueueCommands
-from smtp_edge.control.queue_transitions import OrderAction, QueueOrder
+from smtp_edge.control.queue_transitions import TRANSITIONS, OrderAction, QueueOrder
 from smtp_edge.core.queue.entry import Claim, ClassGroup, DeliveryState, NewEntry, Reclassification, Settlement
 from smtp_edge.core.queue.search.selection import PlannedMessage, Selection, digest_address
 from smtp_edge.core.queue.sql.store import DatabaseStore
@@ -311,7 +311,7 @@ class Trial:
             await self.give_order(dice, action, "operator", selection, selected)
 
     async def order(self, dice: Dice) -> None:
-        action = dice.pick(*OrderAction, *[OrderAction.HOLD] * 2, *[OrderAction.RELEASE] * 4)
+        action = dice.pick(*TRANSITIONS, *[OrderAction.HOLD] * 2, *[OrderAction.RELEASE] * 4)
         holder = dice.choice(HOLDERS) if action in ("hold", "release") and dice.chance() else "operator"
         await self.give_order(dice, action, holder, *self.draw_selection(dice))
 

@@ -174,6 +174,8 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
     if (remark := _find_remark(history, delivery)) not in answer:
         answer += f"; the sink adds: {remark}"
     reason = pb.DeliveryReason(delivery=shown, answer=answer, next=following)
+    if delivery.wait.may_need_requeue and not delivery.state.final:
+        reason.next += f"; after a change to `rewrite` or `dkim`, run `smtpmesh queue requeue {delivery.queue_id}`"
     if context.decision is not None:
         row = RouteRow(delivery.class_id, (), context.decision, 1)  # at least this delivery waits
         reason.site = context.decision.site

@@ -40,6 +40,7 @@ WORDS = {
     "queue move": "--all",
     "queue release": "--all",
     "queue remove": "--all --yes",
+    "queue requeue": "--all --yes",
     "queue retry": "--all",
     "queue show": "1",
     "postqueue": "-p",

@@ -2711,7 +2711,7 @@ class ChangeQueueRequest(_message.Message):
     LISTS_PLAN_FIELD_NUMBER: _builtins.int
     PLAN_FIELD_NUMBER: _builtins.int
     action: _builtins.str
-    """hold, release, retry, bounce, remove, move"""
+    """hold, release, retry, requeue, bounce, remove, move"""
     all: _builtins.bool
     """confirms that an empty selection means everything"""
     reason: _builtins.str

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from router.waiting import WaitReason
-from smtp_edge.control.queue_transitions import OrderAction, QueueOrder, decide
+from smtp_edge.control.queue_transitions import TRANSITIONS, OrderAction, QueueOrder, decide
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.hooks import Hooks
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement
@@ -86,7 +86,7 @@ def test_what_is_retried_or_moved_is_due_now() -> None:
 
 def test_history_says_who_ordered_what_and_why() -> None:
     notes = {}
-    for action in OrderAction:
+    for action in TRANSITIONS:
         end = rule(action, build_claim(H if action is OrderAction.RELEASE else D), reason="gone", class_id="")
         assert end is not None
         notes[action.value] = (end.notes[0].event, end.notes[0].detail)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from smtp_edge.config.settings import QueueSettings
-from smtp_edge.control.queue_transitions import OrderAction, QueueOrder, decide
+from smtp_edge.control.queue_transitions import TRANSITIONS, OrderAction, QueueOrder, decide
 from smtp_edge.control.recovery.restored_queue import KeptMemo
 from smtp_edge.control.recovery.restored_queue import decide as decide_restored
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
@@ -234,7 +234,7 @@ STEPS: dict[str, list[Step]] = {
     "set aside": [claim_damaged],
     "settle": [settle(state) for state in DeliveryState if state is not DeliveryState.CLAIMED],
     "start": [World.restart],
-    **{action.value: [order(action)] for action in OrderAction},
+    **{action.value: [order(action)] for action in TRANSITIONS},
     "reroute": [reroute],
     "restore": [restore(), restore(NOTHING_WAITED)],
     "damaged retry": [retry_corrupt],
