@@ -47,6 +47,12 @@ PATTERNS = {provider: _compile(beginnings) for provider, beginnings in FIELDS.it
 ANY_PROVIDER = _compile(beginning for beginnings in FIELDS.values() for beginning in beginnings)
 _BEGINNINGS = "|".join(beginning.lower() for beginnings in FIELDS.values() for beginning in beginnings)
 _AFTER_LINE_FEED = re.compile(f"\n(?:{_BEGINNINGS})".encode())
+_NAME = re.compile(ANY_PROVIDER.pattern + rb"[!-9;-~]*", re.IGNORECASE)
+
+
+def list_instructions(header: bytes) -> set[bytes]:
+    """Return the lower-case names of the fields for providers in a header."""
+    return {name.lower() for name in _NAME.findall(header)}
 
 
 def has_instructions(header: bytes) -> bool:

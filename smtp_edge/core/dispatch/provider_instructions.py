@@ -11,9 +11,9 @@ signatures have to verify.
 
 import weakref
 
-from smtp_edge.base.smtp.headers.stranger_mark import has_foreign_fields
+from smtp_edge.base.smtp.headers.stranger_mark import EVERY_FIELD, is_among, list_foreign_fields
 from smtp_edge.base.storage.spool import Spool, remove_file
-from smtp_edge.config.provider_fields import ANY_PROVIDER, PATTERNS, has_instructions, name_provider
+from smtp_edge.config.provider_fields import ANY_PROVIDER, PATTERNS, has_instructions, list_instructions, name_provider
 from smtp_edge.core.send.attempt import NO_SMART_HOST, DeliveryTarget
 from smtp_edge.envelope import HEADER_KEPT_MAX, MailData
 from smtp_edge.sinks.message.fields import Field
@@ -31,7 +31,7 @@ def may_have_instructions(target: DeliveryTarget, data: MailData, *, stranger: b
         return True
     if not has_instructions(header):
         return False
-    if stranger or has_foreign_fields(header):
+    if stranger or list_foreign_fields(header):
         return True
     return not all(_obeys(provider, beginning) for beginning in ANY_PROVIDER.findall(header))
 
@@ -42,13 +42,13 @@ async def remove_instructions(target: DeliveryTarget, data: MailData, spool: Spo
     The file of a large copy is removed when nothing refers to the result any more.
     """
     provider = name_provider(target.settings)
-    is_foreign = stranger or has_foreign_fields(data.header)
     content = await Content.load(data)
+    foreign = {EVERY_FIELD} if stranger else list_foreign_fields(data.header)
     signed = list_signed_names(content.header.fields)
 
     def may_stay(field: Field) -> bool:
         if _obeys(provider, field.raw):
-            return not is_foreign
+            return not is_among(list_instructions(field.raw), foreign)
         return field.key in signed or not has_instructions(field.raw)
 
     fields = tuple(filter(may_stay, content.header.fields))

@@ -2,25 +2,28 @@
 
     X-smtpmesh-Stranger: yes             in a file of the `archive` sink, and in the output of `queue cat`
     X-smtpmesh-Stranger: from=ADDRESS    in incoming mail whose From address could pass for one of ours
-    X-smtpmesh-Stranger: fields          in incoming mail with fields that a provider would obey
+    X-smtpmesh-Stranger: field=NAME      in incoming mail with a field that a provider would obey
 
 Whoever submits a message with the first form counts as a stranger. The second holds only while From has that address,
-so that a list manager behind the node, which replaces From, gets its posts signed. The third concerns only the fields
-for providers, which a content filter or a mailbox's redirect would bring back. The field can only take rights away, so
-nobody gains by forging it.
+so that a list manager behind the node, which replaces From, gets its posts signed. The third concerns only the named
+field, which a content filter or a mailbox's redirect would bring back. The mark can only take rights away, so nobody
+gains by forging it.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from urllib.parse import quote
 
 from router.addresses import canonical_address
 from smtp_edge.base.smtp.headers.mailboxes import find_mailboxes
-from smtp_edge.config.provider_fields import has_instructions
+from smtp_edge.config.provider_fields import has_instructions, list_instructions
 from smtp_edge.envelope import HEADER_KEPT_MAX
 
 MARK = b"X-smtpmesh-Stranger: yes\r\n"
-FIELDS_MARK = b"X-smtpmesh-Stranger: fields\r\n"
+FIELD = b"field="
+EVERY_FIELD = b"*"
+FIELD_NAMES_BYTES_MAX = 900
+"""If the names of a message's fields for providers are longer together, one mark stands for all such fields."""
 AUTHORS_MAX = 10
 """A message with more From addresses gets `MARK` instead of a field for each."""
 ADDRESS_CHARACTERS_MAX = 900
@@ -32,7 +35,9 @@ _FROM = re.compile(rb"^From[ \t]*+:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MU
 
 def is_marked(header: bytes) -> bool:
     """Return True if a message is a stranger's by its stored header, whichever client submits it."""
-    marks = set(_MARKS.findall(header)) - {b"fields"} if b"tranger:" in header else ()
+    if b"tranger:" not in header:
+        return False
+    marks = {mark for mark in _MARKS.findall(header) if not mark.startswith(FIELD)}
     if not marks:
         return False
     if b"yes" in marks or len(header) >= HEADER_KEPT_MAX:  # From may stand beyond the part that is kept
@@ -40,14 +45,29 @@ def is_marked(header: bytes) -> bool:
     return any(_name_author(author) in marks for author in _list_authors(header))
 
 
-def has_foreign_fields(header: bytes) -> bool:
-    """Return True if the fields for providers in a stored header are a stranger's, whichever client submits it."""
-    return b"tranger:" in header and (b"fields" in _MARKS.findall(header) or is_marked(header))
+def list_foreign_fields(header: bytes) -> set[bytes]:
+    """Return the lower-case names of the fields for providers that are a stranger's, whichever client submits them.
+
+    The result may have `EVERY_FIELD`.
+    """
+    if b"tranger:" not in header:
+        return set()
+    if is_marked(header):
+        return {EVERY_FIELD}
+    return {mark.removeprefix(FIELD) for mark in _MARKS.findall(header) if mark.startswith(FIELD)}
+
+
+def is_among(names: Iterable[bytes], foreign: set[bytes]) -> bool:
+    """Return True if a result of `list_foreign_fields` covers one of some fields."""
+    return EVERY_FIELD in foreign or not foreign.isdisjoint(names)
 
 
 def mark_fields(header: bytes) -> bytes:
     """Return what to put before the stored header of a stranger's message, if it may have fields for a provider."""
-    return FIELDS_MARK if len(header) >= HEADER_KEPT_MAX or has_instructions(header) else b""
+    names = list_instructions(header) if has_instructions(header) else set()
+    if len(header) >= HEADER_KEPT_MAX or sum(map(len, names)) > FIELD_NAMES_BYTES_MAX:
+        names = {EVERY_FIELD}
+    return b"".join(b"X-smtpmesh-Stranger: %b%b\r\n" % (FIELD, name) for name in sorted(names))
 
 
 def mark_authors(header: bytes, is_ours: Callable[[str], bool] = lambda _address: True) -> list[bytes]:

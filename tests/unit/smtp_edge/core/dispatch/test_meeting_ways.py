@@ -55,6 +55,14 @@ async def test_a_strangers_field_is_removed_after_a_content_filter_has_returned_
         assert b"X-SMTPAPI" not in await relay(bench, filtered)
 
 
+async def test_a_list_manager_keeps_its_own_field_beside_a_strangers(tmp_path: Path) -> None:
+    async with Bench(tmp_path, Ordered("host:h")) as bench:
+        post = await relay(bench, b"X-SES-Outgoing: 1\r\n\r\nhello\r\n", stranger=True)
+        use_provider(bench, "ses")
+        sent = await relay(bench, b"X-SES-CONFIGURATION-SET: lists\r\n" + post)
+        assert (b"X-SES-CONFIGURATION-SET:" in sent, b"X-SES-Outgoing:" in sent) == (True, False)
+
+
 async def test_a_route_finds_its_field_beyond_the_header_that_is_kept(tmp_path: Path) -> None:
     async with Bench(tmp_path, Nowhere()) as bench:
         bench.reload(RouteTable([RouteRule("files", ("*",), ("h",), headers=("x-files: *",)), DEFAULT]))
