@@ -21,7 +21,6 @@ from datetime import datetime
 
 from router.binding import RouteHosts
 from router.value import replace
-from smtp_edge.base.monitoring.amounts import join_some
 from smtp_edge.core.dispatch.dsn import Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_parking
 from smtp_edge.core.hooks import Hooks
@@ -166,7 +165,6 @@ def decide(
     if others:
         division = plan_split(claim, [selected, others])
         claim = claim.narrow(selected)
-        note = replace(note, detail=f"{note.detail} (only for {join_some([item.address for item in selected])})")
     match order.action:
         case OrderAction.HOLD:
             settlement = plan_state(claim, DeliveryState.HELD, note, _add_hold(order, wait))
@@ -202,7 +200,7 @@ def _explain(settlement: Settlement, claim: Claim, note: HistoryNote, hooks: Hoo
     """Give an order as the last reply of a delivery that it ends. Add the sinks' reports on an end or a hold."""
     explained = replace(settlement, reply=note.describe_order())
     if settlement.state.final:
-        settlement = explained
+        settlement = replace(explained, ordered_by=note.detail)
     if hooks.settling and (settlement.state.final or note.event == HistoryEvent.HELD):
         settlement = replace(settlement, reports=hooks.complete(claim, explained, note.at).reports)
     return settlement

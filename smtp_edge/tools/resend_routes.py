@@ -12,6 +12,7 @@ from smtp_edge.envelope import Origin, Recipient
 from smtp_edge.sinks.api import Sink
 from smtp_edge.sinks.engine.chain import SinkError
 from smtp_edge.sinks.engine.loading import BUILT_IN, find_class
+from smtp_edge.sinks.engine.rules import parse_rule
 
 
 class ResendRoutes:
@@ -104,7 +105,8 @@ def _list_examples(rule: RouteRule) -> list[str]:
 def _find_inputs(section: SinkSettings) -> tuple[bool, bool]:
     """Return whether a sink may name hosts by the login, and whether by the sender."""
     if section.use == "transport":
-        return "auth" in section.rule, "mail from" in section.rule or bool(section.with_.get("sender_tables"))
+        keys = {term.key for term in parse_rule(section.rule, events=()).terms}
+        return "auth" in keys, "mail from" in keys or bool(section.with_.get("sender_tables"))
     may_route = _may_have(section, "route")
     return may_route, may_route
 

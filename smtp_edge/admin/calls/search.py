@@ -8,12 +8,20 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from operator import add
 
+from msgspec import structs
+
 from router.hop_ids import name_provider
 from smtp_edge.admin.calls.handler import reads
 from smtp_edge.admin.calls.members import node_names
 from smtp_edge.admin.calls.selection import SelectionError, read_words
 from smtp_edge.admin.responses.convert import convert_time
-from smtp_edge.admin.responses.records import convert_mail, convert_refusal, find_members, narrow_recipients
+from smtp_edge.admin.responses.records import (
+    convert_mail,
+    convert_refusal,
+    find_members,
+    list_own_replies,
+    narrow_recipients,
+)
 from smtp_edge.base.monitoring.histogram import BUCKETS, DELAY_BOUNDS_S
 from smtp_edge.core.queue.search.query import (
     COPIES_MAX,
@@ -24,7 +32,7 @@ from smtp_edge.core.queue.search.query import (
     build_condition,
     build_word_condition,
 )
-from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
+from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients, list_targets
 from smtp_edge.core.queue.sql.finding.finder import Found, compute_span
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
@@ -75,6 +83,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
     names = node_names(node)
     query = read_query(request.filter, names)
     _check_texts("origins", [request.before, *request.origins], RECORDS_MAX + 1)
+    _check_filter(request.named_by, request.named_by.recipients)
     response = pb.SearchResponse(
         history_s=settings.history_s, keeps_subjects=settings.history_subjects, knows_attempts=True
     )
@@ -87,9 +96,14 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
     response.finished_since, response.refused_since = map(convert_time, await finder.find_reach())
     span = compute_span(query)
     searched = SearchedRecipients.read(request.filter.recipients, request.filter.words)
+    named_by = SearchedRecipients.read(request.named_by.recipients, request.named_by.words)
+    given = frozenset(request.given)
     for item in items:
         has_texts = query.matches(item.facts)
         named = searched.select_stored(item.facts) if has_texts or searched.required else set()
+        named |= named_by.select_stored(item.facts) | list_targets(item.facts, given)
+        if named and query.reads_replies and not isinstance(item, FoundRefusal):
+            has_texts &= query.matches(structs.replace(item.facts, replies=list_own_replies(item, named)))
         members = [] if isinstance(item, FoundRefusal) else find_members(item, named)
         if isinstance(item, FoundRefusal):
             record = convert_refusal(item, node.settings.node.name, with_events=request.with_events)
@@ -101,6 +115,7 @@ async def search(node: Node, request: pb.SearchRequest) -> pb.SearchResponse:
                 names,
                 with_events=request.with_events,
                 outages=node.canaries.outages,
+                named=named,
                 members=list(map(mark_missed, members)),
                 find_cause=node.dispatcher.describe_cause,
             )

@@ -10,10 +10,8 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from smtp_edge.base.monitoring.histogram import find_bucket
-from smtp_edge.core.queue.history_events import (
-    EXPANSION,
-    HistoryEvent,
-)
+from smtp_edge.core.queue.history_events import HistoryEvent
+from smtp_edge.core.queue.old_rows import read_parent_id
 from smtp_edge.core.queue.search.query import COPIES_MAX
 from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -100,10 +98,10 @@ def merge_records(records: Iterable[pb.MailRecord], before: str = "") -> list[pb
 
 def _join_expansions(by_origin: dict[str, list[pb.MailRecord]]) -> None:
     """Move the records of each message that an alias or a list has created into the group of the original message."""
-    parents = {f"{EXPANSION} {record.queue_id}": record.origin for group in by_origin.values() for record in group}
+    parents = {record.queue_id: record.origin for group in by_origin.values() for record in group}
     # The newest come first, so that an expansion has collected its own expansions before it is moved.
     for origin in sorted(by_origin, key=lambda origin: by_origin[origin][0].queue_id, reverse=True):
-        parent = parents.get(by_origin[origin][0].client, origin)
+        parent = parents.get(find_parent_id(by_origin[origin][0]), origin)
         if parent != origin and parent in by_origin:
             by_origin[parent] += by_origin.pop(origin)
 
@@ -115,18 +113,19 @@ def _was_shown(records: Sequence[pb.MailRecord], before: str) -> bool:
 
 def list_expansions(records: Iterable[pb.MailRecord], parents: Iterable[pb.MailRecord]) -> list[pb.MailRecord]:
     """Return the records that carry one of `parents` on to the targets of an alias, and are not notices about it."""
-    clients = {f"{EXPANSION} {parent.queue_id}" for parent in parents}
-    return [record for record in records if record.client in clients]
+    queue_ids = {parent.queue_id for parent in parents}
+    return [record for record in records if find_parent_id(record) in queue_ids]
 
 
 def find_parent_id(record: pb.MailRecord) -> str:
     """Return the queue id of the message from which an alias or a list has made this one, or an empty string."""
-    return record.client.removeprefix(f"{EXPANSION} ") if record.client.startswith(f"{EXPANSION} ") else ""
+    return record.parent_id or read_parent_id(record.client)
 
 
 def _build_message(records: list[pb.MailRecord]) -> pb.FoundMessage:
     """Combine the records of one message, oldest first. The most urgent of their outcomes becomes its status."""
     _drop_repeated_outcomes(records)
+    _name_certain_targets(records)
     first = records[0]
     message = pb.FoundMessage(id=first.origin.rpartition("/")[2], first=first, records=records)
     message.first.subject = next((record.subject for record in records if record.subject), "")
@@ -137,10 +136,48 @@ def _build_message(records: list[pb.MailRecord]) -> pb.FoundMessage:
         message.node_name = outcome.node_name
         message.outcome.CopyFrom(outcome)
         message.mixed = any(other.status not in (outcome.status, "expanded", "passed") for other in outcomes)
-    message.timeline.extend(_merge_events(records))
+    message.timeline.extend(_merge_events(_drop_other_parts(records)))
     for record in (message.first, *message.records):
         record.ClearField("events")
     return message
+
+
+def list_named(record: pb.MailRecord) -> list[str]:
+    """Return the listed recipients of a record that the search names."""
+    return [address for outcome in record.outcomes for address in outcome.recipients[: outcome.named_count]]
+
+
+def _name_certain_targets(records: Sequence[pb.MailRecord]) -> None:
+    """Name the targets of a named alias in the records that do not know their sources, where no doubt is possible.
+
+    That is so if the message has no other alias, and for the addresses that an earlier node has named.
+    """
+    parents = {record.queue_id for record in records if _names_all_aliases(record)}
+    whole = {record.origin for record in records if find_parent_id(record) in parents}
+    named = defaultdict[str, set[str]](set)
+    for record in records:
+        for outcome in () if record.knows_sources or list_named(record) else record.outcomes:
+            known = named[record.origin]
+            outcome.recipients.sort(key=lambda address: address not in known)
+            is_whole = record.origin in whole
+            outcome.named_count = outcome.recipient_count if is_whole else len(known.intersection(outcome.recipients))
+        named[record.origin].update(list_named(record))
+
+
+def _names_all_aliases(record: pb.MailRecord) -> bool:
+    aliases = [outcome for outcome in record.outcomes if outcome.status == "expanded"]
+    has_all_outcomes = sum(outcome.recipient_count for outcome in record.outcomes) == record.recipient_count
+    is_complete = has_all_outcomes or len(record.expanded_to) == 1
+    return is_complete and {outcome.named_count == outcome.recipient_count for outcome in aliases} == {True}
+
+
+def _drop_other_parts(records: Sequence[pb.MailRecord]) -> Sequence[pb.MailRecord]:
+    """Leave out the later records that certainly have none of the recipients whom a search names."""
+    if not any(map(list_named, records)):
+        return records
+    untraced = {record.origin for record in records if find_parent_id(record) and not record.knows_sources}
+    first, *later = records
+    return [first, *(record for record in later if list_named(record) or record.origin in untraced)]
 
 
 def _drop_repeated_outcomes(records: Sequence[pb.MailRecord]) -> None:

@@ -163,7 +163,7 @@ def _build_relay(node: pb.Node, sample: Sample, rates: Mapping[Key, float]) -> R
     answers = sample.relays.get(node.name)
     backlogs = omit_events(answers.queue.classes if answers is not None else node.waiting)
     present = node.state != "unreachable" and node.state not in DEPARTED
-    is_stopped = _is_stopped(node, sample.nodes)
+    is_stopped = has_stopped(node, sample.nodes)
     return Relay(
         name=node.name or node.node_id[:8],
         node_id=node.node_id,
@@ -180,7 +180,7 @@ def _build_relay(node: pb.Node, sample: Sample, rates: Mapping[Key, float]) -> R
     )
 
 
-def _is_stopped(node: pb.Node, nodes: Sequence[pb.Node]) -> bool:
+def has_stopped(node: pb.Node, nodes: Sequence[pb.Node]) -> bool:
     """Return True if a node has stopped without retiring, and no other of its name has taken its place."""
     if node.state != "left":
         return False
@@ -207,7 +207,7 @@ def _find_states(name: str, sample: Sample) -> list[tuple[Finding, str]]:
 
 
 def _describe_relay(node: pb.Node, sample: Sample) -> Status:
-    if _is_stopped(node, sample.nodes):
+    if has_stopped(node, sample.nodes):
         return Status("warn", "stopped", f"for {duration(node.since_s)}")
     if node.state in DEPARTED:
         return Status("dim", DEPARTED[node.state])

@@ -5,7 +5,7 @@ message. This module does no I/O.
 """
 
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -21,14 +21,8 @@ from smtp_edge.admin.wording import describe_backlog, describe_overflow, is_stop
 from smtp_edge.base.monitoring.amounts import duration
 from smtp_edge.config.own_classes import EVENTS_CLASS, EXPANSION
 from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, QueuePosition
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
-from smtp_edge.core.queue.history_events import (
-    AttemptDetail,
-    HistoryEvent,
-    RecipientsDetail,
-    add_reading,
-    split_reading,
-)
+from smtp_edge.core.queue.entry import Claim, DeliveryState, EndKind, HistoryNote, MessageHistory, QueuedDelivery
+from smtp_edge.core.queue.history_events import HistoryEvent, add_reading
 from smtp_edge.core.queue.search.selection import Damaged
 from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Hold, Holder, MissedByRemoval, reword_hold
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -134,35 +128,11 @@ def sample_deliveries(history: MessageHistory, count_max: int) -> MessageHistory
     return replace(history, deliveries=tuple(history.deliveries[number] for number in chosen))
 
 
-def divide_history(history: MessageHistory) -> Iterator[tuple[QueuedDelivery, MessageHistory]]:
-    """Yield each delivery with the lines of history that can explain it, which are few even for a large list.
-
-    These are the last line about its last hop, the last line of each event, the order that has held or ended it, and
-    the first and last acceptance with the delivery's reply.
-    """
-    orders: dict[str, int] = {}
-    last_by_hop: dict[str, int] = {}
-    last_by_event: dict[tuple[str, bool], int] = {}
-    acceptances = defaultdict[tuple[str, str], list[int]](list)
-    for number, note in enumerate(history.notes):
-        if note.event == HistoryEvent.RELAYED:
-            acceptances[note.hop, note.reply].append(number)
-        last_by_hop[note.hop] = number
-        last_by_event[note.event, bool(note.detail and not note.cause)] = number
-        orders[note.describe_order()] = number
-    for delivery in history.deliveries:
-        own = acceptances[delivery.last_hop, delivery.wait.reply]
-        numbers = {*last_by_event.values(), *own[:1], *own[-1:]}
-        numbers.update(
-            orders[words] for words in (delivery.wait.reply, f"held {delivery.wait.held_by}") if words in orders
-        )
-        if delivery.last_hop in last_by_hop:
-            numbers.add(last_by_hop[delivery.last_hop])
-        yield delivery, replace(history, notes=tuple(history.notes[number] for number in sorted(numbers)))
-
-
 def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context: DeliveryContext) -> pb.DeliveryReason:
-    """Explain to an operator why one delivery of a message is in its current state, and what happens next."""
+    """Explain to an operator why one delivery of a message is in its current state, and what happens next.
+
+    `history` has only the rows that are about the delivery's recipients.
+    """
     answer, following = _explain(history, delivery, context)
     shown = convert.convert_delivery(Claim(history.entry, delivery, 0), context.position)
     shown.cause = context.cause
@@ -200,8 +170,7 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
 def _find_remark(history: MessageHistory, delivery: QueuedDelivery) -> str:
     """Return what a sink has told the operator at a delivery's last attempt, or an empty string."""
     attempts = (note for note in reversed(history.notes) if note.event in ATTEMPTS and note.hop == delivery.last_hop)
-    detail, _ = split_reading(next((note.detail for note in attempts), ""))
-    return AttemptDetail.read(detail).remark
+    return next((note.facts.remark for note in attempts), "")
 
 
 def explain_ending(history: MessageHistory, delivery: QueuedDelivery, note: HistoryNote) -> pb.DeliveryReason:
@@ -209,8 +178,7 @@ def explain_ending(history: MessageHistory, delivery: QueuedDelivery, note: Hist
     shown = convert.convert_delivery(Claim(history.entry, delivery, 0), None)
     joiner = "to" if delivery.state is DeliveryState.RELAYED else "at"
     where = f" {joiner} {_name_last_hop(note.hop)}" if note.hop else ""
-    line = RecipientsDetail.read(note.detail)
-    reply = add_reading(delivery.wait.reply, line and line.reading)
+    reply = add_reading(delivery.wait.reply, note.facts.reading)
     answer = f"{delivery.state.value}{where} at {convert.convert_time(note.at)}: {reply}"
     return pb.DeliveryReason(delivery=shown, answer=answer, next=FINISHED)
 
@@ -233,7 +201,7 @@ def explain_damage(item: Damaged) -> pb.DeliveryReason:
 
 def _describe_named(context: DeliveryContext) -> str:
     """Say why a delivery may use only certain hops, and by which paths it gets there."""
-    text = "it may use only the hops that a transport table, a sink or `queue move` has named"
+    text = "it may use only the hops that its route, a transport table, a sink or `queue move` has named"
     if context.provider:
         text = f"its header has fields for {context.provider}, so it uses no other host until `queue move --to-class`"
     return f"{text}; its path is {', or '.join(context.paths)}" if context.paths else text
@@ -342,12 +310,10 @@ def _name_sender_order(hold: Hold) -> str:
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
     """Quote the line of history about a delivery's hold, or list its holds if no line is certain to tell all."""
     wait = delivery.wait
-    explained = (note for note in history.notes if note.event in ORDERS and note.detail)
+    explained = (note for note in history.notes if note.event in ORDERS and note.detail and not note.has_own_reply)
     orders = [note for note in explained if not note.cause]
     if wait.held_by:
         orders = [note for note in orders if (note.event, note.detail) == (HistoryEvent.HELD, wait.held_by)]
-    elif wait.holds != (BY_OPERATOR,) and len(history.deliveries) > 1:  # the last line may be about another delivery
-        orders = []
     if any(isinstance(hold, MissedByRemoval) for hold in wait.holds):  # its line says that the sender is stopped
         orders = []
     if not orders or orders[-1].event == HistoryEvent.RELEASED or len(wait.holds) > 1:
@@ -420,43 +386,13 @@ def _explain_end(history: MessageHistory, delivery: QueuedDelivery) -> str:
     """Say how, where and when a finished delivery ended."""
     if convert.name_departure(delivery):
         return f"it was {delivery.wait.summary}; `smtpmesh find --id {delivery.queue_id}` shows what became of it"
-    if order := next((note for note in history.notes if note.describe_order() == delivery.wait.reply), None):
-        return f"{order.event} at {convert.convert_time(order.at)} {order.detail}"
-    note = _find_last_note(history.notes, delivery)
+    ending = delivery.ending
+    when = f" at {convert.convert_time(ending.at)}" if ending and ending.at else ""
+    if ending and ending.ordered_by:
+        return f"{ending.kind}{when} {ending.ordered_by}"
     hop = _name_last_hop(delivery.last_hop)
     where = f" to {hop}" if hop and delivery.state is DeliveryState.RELAYED else ""
-    when = _describe_end_time(history, delivery)
-    last_reply = delivery.wait.describe() or "no reply"
-    if note is not None and note.reply and note.reply in last_reply:  # the history may say what the reply is about
-        last_reply, reading = split_reading(last_reply)
-        last_reply = add_reading(last_reply, reading or split_reading(note.detail)[1])
-    return f"{delivery.state.value}{where}{when}: {last_reply}"
-
-
-def _describe_end_time(history: MessageHistory, delivery: QueuedDelivery) -> str:
-    """Say when a delivery ended. If a hop gave several parts of a message the same reply, only a span is known."""
-    if delivery.state is DeliveryState.EXPIRED and delivery.wait.reason not in AFTER_ATTEMPT:
-        expiries = [note for note in history.notes if note.event == HistoryEvent.EXPIRED]
-        is_whole = len(history.entry.envelope.recipients) == len(delivery.recipients)  # the lines name no delivery
-        return f" at {convert.convert_time(expiries[-1].at)}" if expiries and is_whole else ""
-    last = _find_last_note(history.notes, delivery)
-    if last is None:
-        return ""
-    first = next(iter(_list_acceptances(history.notes, delivery)), last)
-    if first.at == last.at or len(history.entry.envelope.recipients) == len(delivery.recipients):
-        return f" at {convert.convert_time(last.at)}"
-    return f" between {convert.convert_time(first.at)} and {convert.convert_time(last.at)}"
-
-
-def _list_acceptances(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) -> list[HistoryNote]:
-    """Return the lines that may have relayed a delivery. They do not name it, so its hop and reply must tell."""
-    ending = HistoryEvent.RELAYED, delivery.last_hop, delivery.wait.reply
-    return [note for note in notes if (note.event, note.hop, note.reply) == ending]
-
-
-def _find_last_note(notes: tuple[HistoryNote, ...], delivery: QueuedDelivery) -> HistoryNote | None:
-    """Return a delivery's acceptance, or else the last note about its last hop, or of all if it has had no hop."""
-    if acceptances := _list_acceptances(notes, delivery):
-        return acceptances[-1]
-    matching = [note for note in notes if not delivery.last_hop or note.hop == delivery.last_hop]
-    return matching[-1] if matching else None
+    readings = (note.facts.reading for note in reversed(history.notes) if note.reply == delivery.wait.reply)
+    last_reply = add_reading(delivery.wait.summary or "no reply", next(readings, ""))
+    is_removed = ending is not None and ending.kind is EndKind.REMOVED
+    return f"{EndKind.REMOVED if is_removed else delivery.state}{where}{when}: {last_reply}"

@@ -1,38 +1,29 @@
 """Describes a message or refusal that a node has found, in the words of people who ask what became of their mail.
 
-The queue knows states such as "relayed", which may mean delivered, passed to a peer or expanded by a list. These
-functions tell them apart with the help of the message's history. They do no I/O.
+The functions read the endings of its deliveries and the facts of its history. They do no I/O.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
 
 from router.decision import HopKind
 from router.hop_ids import name_hop
-from router.waiting import WaitReason
-from smtp_edge.admin.responses.convert import convert_time, name_departure
+from smtp_edge.admin.responses.convert import convert_time, name_departure, word_attempt
 from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.base.monitoring.amounts import join_some
-from smtp_edge.config.own_classes import EXPANSION
-from smtp_edge.core.queue import history_events
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, QueuedDelivery
-from smtp_edge.core.queue.history_events import (
-    AdoptionDetail,
-    HistoryEvent,
-    NoticeDetail,
-    RecipientsDetail,
-    split_reading,
-    strip_credit,
-)
+from smtp_edge.core.queue.entry import DeliveryState, EndKind, HistoryNote, QueuedDelivery, classify_handover
+from smtp_edge.core.queue.history_events import LATE_EVENTS, HistoryEvent, is_wait, strip_credit
 from smtp_edge.core.queue.late_outcomes import LateOutcome, Later, list_late_outcomes
 from smtp_edge.core.queue.queue_ids import read_time
-from smtp_edge.core.queue.search.fates import RecipientStatus, list_divided_attempts, list_fates
+from smtp_edge.core.queue.search.fates import RecipientStatus, list_fates
+from smtp_edge.core.queue.search.own_history import OwnHistories
 from smtp_edge.core.queue.search.query import COPIES_MAX, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
+from smtp_edge.core.queue.sql.schema.rows import clean_text
 from smtp_edge.core.queue.wait import reword_hold
 from smtp_edge.features.canary.record import Outage
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -41,10 +32,11 @@ UNNAMED = "and others"
 """Ends the recipients of an outcome if the history does not name all of them, as in earlier releases."""
 DIFFERENT_REPLIES = "the recipients got different replies"
 NAMED_MAX = 10
-"""The most accepted recipients that one event names."""
+"""The most recipients that one event names."""
 EVENTS_MAX = 500
 """The most events of one record. Of a longer history the middle is left out."""
-_ENDED_BY_ORDER = {HistoryEvent.REMOVED: Status.REMOVED, HistoryEvent.BOUNCED: Status.BOUNCED}
+GIVEN_MAX = 1000
+"""The most aliases of one message whose targets a search names."""
 _PEER = f"{HopKind.PEER.value}:"
 
 
@@ -56,6 +48,9 @@ class _Shown(NamedTuple):
     hop: str = ""
     reply: str = ""
     detail: str = ""
+    reading: str = ""
+    words: str = ""
+    recipients: Sequence[str] = ()
 
 
 def convert_refusal(refusal: FoundRefusal, node_name: str, *, with_events: bool) -> pb.MailRecord:
@@ -88,16 +83,21 @@ def convert_mail(
     *,
     with_events: bool,
     outages: Sequence[Outage] = (),
+    named: Collection[str] = (),
     members: Sequence[QueuedDelivery] = (),
     find_cause: Callable[[QueuedDelivery], str] = lambda delivery: delivery.wait.cause,
 ) -> pb.MailRecord:
     """Convert a message of the node `node_name`. `names` has the names of the cluster's nodes by their ids.
 
-    `outages` are the periods in which smart hosts have lost canaries. With `members`, the outcomes and events of other
-    deliveries are left out. `find_cause` says why a delivery waits now.
+    `outages` are the periods in which smart hosts have lost canaries. The events of others than the `named`
+    recipients are left out, and with `members` the outcomes of other deliveries.
+    `find_cause` says why a delivery waits now.
     """
     entry = mail.entry
     facts = mail.facts
+    histories = OwnHistories(mail.history)
+    children = [queue_id for note in mail.notes for queue_id in note.facts.children]
+    outcomes = _Outcomes(mail, histories, node_name, names, outages, find_cause).list_all(named, members)
     return pb.MailRecord(
         node_name=node_name,
         queue_id=mail.queue_id,
@@ -111,10 +111,29 @@ def convert_mail(
         subject=facts.subject,
         client=facts.client,
         size_bytes=entry.data.size_bytes,
-        outcomes=_add_reports(_Outcomes(mail, node_name, names, outages, members, find_cause), mail.notes),
-        expanded_to=[queue_id for note in mail.notes for queue_id in note.expanded_to],
-        events=_list_events(_keep_history_of(members, mail), node_name, names) if with_events else (),
+        outcomes=_add_reports(outcomes, mail.notes),
+        expanded_to=children,
+        parent_id=entry.parent_id,
+        given=_list_given(mail, named)[:GIVEN_MAX] if children else (),
+        knows_sources=entry.original is not None,
+        events=_Timeline(mail, histories, named).convert(node_name, names) if with_events else (),
     )
+
+
+def _list_given(mail: FoundMail, named: Collection[str]) -> list[str]:
+    """Return the addresses by which the client knows the `named` recipients."""
+    pairs = mail.entry.as_given.recipients if named else ()
+    return [clean_text(given) for given, now in pairs if any(address in named for address in now)]
+
+
+def list_own_replies(mail: FoundMail, named: Container[str]) -> tuple[str, ...]:
+    """Return the last replies of the `named` recipients, and those that an old row does not assign to anybody."""
+    fates = list_fates(mail.history)
+    own = [fate.delivery.wait for fate in fates if any(item.address in named for item in fate.delivery.recipients)]
+    if len(own) in (0, len(fates)):
+        return mail.facts.replies
+    parts = (note.reply for note in mail.notes if note.event == HistoryEvent.PART)
+    return (*(text for wait in own for text in (wait.reply, wait.summary)), *parts)
 
 
 def find_members(mail: FoundMail, named: Container[str]) -> list[QueuedDelivery]:
@@ -122,30 +141,6 @@ def find_members(mail: FoundMail, named: Container[str]) -> list[QueuedDelivery]
     if len(mail.deliveries) <= COPIES_MAX:
         return []
     return [delivery for delivery in mail.deliveries if any(item.address in named for item in delivery.recipients)]
-
-
-def _keep_history_of(members: Sequence[QueuedDelivery], mail: FoundMail) -> FoundMail:
-    """Return a message with only the lines of history that are certainly about these few deliveries, if there are any.
-
-    The line of an attempt does not name its delivery, but its hop or its reply may be that of no other.
-    """
-    if not 0 < len(members) <= COPIES_MAX:
-        return mail
-    copies = {delivery.copy for delivery in members}
-    addresses = {item.address for delivery in members for item in delivery.recipients}
-    counts = Counter(delivery.wait.summary for delivery in mail.deliveries)
-    replies = {delivery.wait.summary for delivery in members if counts[delivery.wait.summary] == 1} - {""}
-    hops = {delivery.last_hop for delivery in members} - {""}
-    hops -= {delivery.last_hop for delivery in mail.deliveries if delivery not in members}
-
-    def is_theirs(note: HistoryNote) -> bool:
-        line = RecipientsDetail.read(note.detail)
-        is_named = line.copy in copies if line else note.detail in addresses
-        return is_named or note.reply in replies or note.hop in hops
-
-    return replace(
-        mail, notes=tuple(note for note in mail.notes if note.event == HistoryEvent.ADOPTED or is_theirs(note))
-    )
 
 
 def narrow_recipients(record: pb.MailRecord, named: Container[str], count_max: int, *, only_named: bool) -> None:
@@ -165,115 +160,111 @@ def narrow_recipients(record: pb.MailRecord, named: Container[str], count_max: i
 
 
 class _Outcomes:
-    """Works out what became of each recipient of one message, from its deliveries and its history."""
+    """Says what became of each recipient of one message."""
 
     def __init__(
         self,
         mail: FoundMail,
+        histories: OwnHistories,
         node_name: str,
         names: Mapping[str, str],
         outages: Sequence[Outage],
-        members: Sequence[QueuedDelivery],
         find_cause: Callable[[QueuedDelivery], str],
     ) -> None:
-        self._find_cause = find_cause
-        self._fates = list_fates(replace(mail.history, deliveries=tuple(members or mail.deliveries)))
         self._mail = mail
-        self._outages = outages
+        self._histories = histories
         self._node_name = node_name
         self._names = names
-        self._history = _add_owners(mail.notes, node_name)
-        self._last_owners = {(note.hop, note.reply): owner for note, owner in self._history}
-        self._relayed_at = {
-            (note.hop, note.reply): note.at
-            for note in mail.notes
-            if note.event in (HistoryEvent.RELAYED, HistoryEvent.TAKEN)
-        }
-        self._events = {note.event for note in mail.notes}
-        self._owners = {id(note): owner for note, owner in self._history}
-        self._orders = {note.describe_order(): note.event for note in mail.notes if note.event in _ENDED_BY_ORDER}
+        self._outages = outages
+        self._find_cause = find_cause
+        self._adoptions = [note for note in mail.notes if note.facts.former_owner]
 
-    def __iter__(self) -> Iterator[pb.MailOutcome]:
+    def list_all(self, named: Container[str], members: Sequence[QueuedDelivery]) -> Iterator[pb.MailOutcome]:
         """Yield the outcomes: the single bounces, the deliveries, and the recipients that were accepted apart."""
-        apart = [(fate, fate.ending) for fate in self._fates if fate.ending is not None]
-        yield from (self._convert_apart(fate, note) for fate, note in apart if note.event != HistoryEvent.TAKEN)
-        yield from (self._convert_delivery(fate.delivery) for fate in self._fates if fate.ending is None)
-        yield from (self._convert_apart(fate, note) for fate, note in apart if note.event == HistoryEvent.TAKEN)
-        yield from self._list_unnamed_handover()
+        fates = list_fates(replace(self._mail.history, deliveries=tuple(members or self._mail.deliveries)))
+        for fate in sorted(fates, key=_rank_fate):
+            yield self._convert(fate, named)
+        yield from self._list_unnamed_handover(fates)
 
-    def _convert_apart(self, fate: RecipientStatus, note: HistoryNote) -> pb.MailOutcome:
-        """Convert recipients that a line of history has ended apart from their delivery."""
+    def _convert(self, fate: RecipientStatus, named: Container[str]) -> pb.MailOutcome:
         delivery = fate.delivery
-        addresses = [recipient.address for recipient in delivery.recipients] + [UNNAMED] * fate.has_unnamed
-        status = _classify_handover(note.hop) if delivery.state is DeliveryState.RELAYED else Status.BOUNCED
-        outcome = self._build(status, addresses, note.hop, delivery.wait.reply, self._owners[id(note)])
-        outcome.state = delivery.state
-        return outcome
-
-    def _convert_delivery(self, delivery: QueuedDelivery) -> pb.MailOutcome:
         addresses = [recipient.address for recipient in delivery.recipients]
         reply = delivery.wait.describe_holds() or delivery.wait.summary
-        order = self._orders.get(reply) if delivery.state is DeliveryState.FAILED else None
-        status = _ENDED_BY_ORDER[order] if order else _classify_delivery(delivery, self._events)
-        hop = "" if order or name_departure(delivery) else delivery.last_hop  # no attempt has ended the delivery
-        owner = self._node_name
-        if delivery.state is DeliveryState.RELAYED:
-            owner = self._last_owners.get((hop, reply), owner)
-        outcome = self._build(status, addresses, hop, reply, owner)
+        ending = delivery.ending
+        if ending is None:
+            status = Status.HELD if delivery.state is DeliveryState.HELD else Status.WAITING
+            outcome = self._build(status, addresses, delivery.last_hop, reply, None)
+            outcome.cause = self._find_cause(delivery)
+            outcome.next_attempt_at = convert_time(delivery.next_attempt_at) if status is Status.WAITING else ""
+        else:
+            departure = name_departure(delivery)
+            hop = "" if ending.ordered_by or departure else delivery.last_hop  # no attempt has ended the delivery
+            outcome = self._build(
+                _name_status(ending.kind), addresses + [UNNAMED] * fate.has_unnamed, hop, reply, ending.at
+            )
+            meant = [address for address in addresses if address in named] or addresses
+            outcome.cause = explain_lateness(delivery, self._histories.list_common(meant))
+            outcome.departure = departure
         outcome.state = delivery.state
-        outcome.cause = self._describe_cause(delivery)
-        outcome.next_attempt_at = convert_time(delivery.next_attempt_at) if status is Status.WAITING else ""
         return outcome
 
-    def _describe_cause(self, delivery: QueuedDelivery) -> str:
-        if delivery.state.final:
-            return explain_lateness(delivery, self._mail.notes, len(self._mail.deliveries))
-        return self._find_cause(delivery)
-
-    def _list_unnamed_handover(self) -> Iterator[pb.MailOutcome]:
+    def _list_unnamed_handover(self, fates: Sequence[RecipientStatus]) -> Iterator[pb.MailOutcome]:
         """Yield an outcome for the recipients that a hop took under an earlier release, which did not name them.
 
         It has a hop or a reply only if all attempts that may have taken them agree on it.
         """
         mail = self._mail
-        known = {recipient.address for fate in self._fates for recipient in fate.delivery.recipients}
+        known = {recipient.address for fate in fates for recipient in fate.delivery.recipients}
         known.update(recipient.address for delivery in mail.deliveries for recipient in delivery.recipients)
         earlier = [recipient.address for recipient in mail.entry.envelope.recipients if recipient.address not in known]
-        if not earlier or HistoryEvent.RELAYED not in self._events:
+        if not earlier or all(note.event != HistoryEvent.RELAYED for note in mail.notes):
             return
-        addresses = [UNNAMED] if any(fate.has_unnamed for fate in self._fates) else earlier  # some may have bounced
+        addresses = [UNNAMED] if any(fate.has_unnamed for fate in fates) else earlier  # some may have bounced
         attempts = list(self._list_unexplained_attempts())
-        hops = {note.hop for note, _ in attempts}
-        status = Status.PASSED if Status.PASSED in map(_classify_handover, hops) else Status.DELIVERED
-        reply = _find_sole({note.reply for note, _ in attempts})
-        owner = _find_sole({owner for _, owner in attempts}) or self._node_name
-        yield self._build(status, addresses, _find_sole(hops), reply, owner)
+        hops = {note.hop for note in attempts}
+        status = Status.PASSED if EndKind.PASSED in map(classify_handover, hops) else Status.DELIVERED
+        reply = _find_sole({note.reply for note in attempts})
+        at = attempts[0].at if len(attempts) == 1 else None
+        yield self._build(status, addresses, _find_sole(hops), reply, at)
 
-    def _list_unexplained_attempts(self) -> Iterator[tuple[HistoryNote, str]]:
-        """Yield the successful attempts, with their owners, that neither ended a delivery nor named recipients."""
+    def _list_unexplained_attempts(self) -> Iterator[HistoryNote]:
+        """Yield the successful attempts that neither ended a delivery nor named recipients."""
         named = {(note.at, note.hop) for note in self._mail.notes if note.event == HistoryEvent.TAKEN}
         relayed = (delivery for delivery in self._mail.deliveries if delivery.state is DeliveryState.RELAYED)
         endings = Counter((delivery.last_hop, delivery.wait.summary) for delivery in relayed)
-        for note, owner in reversed(self._history):
+        for note in reversed(self._mail.notes):
             if note.event != HistoryEvent.RELAYED or (note.at, note.hop) in named:
                 continue
             if endings[note.hop, note.reply]:
                 endings[note.hop, note.reply] -= 1
             else:
-                yield note, owner
+                yield note
 
-    def _build(self, status: Status, addresses: Sequence[str], hop: str, reply: str, owner: str) -> pb.MailOutcome:
-        taken_at = self._relayed_at.get((hop, reply)) if status is Status.DELIVERED else None
+    def _build(
+        self, status: Status, addresses: Sequence[str], hop: str, reply: str, ended_at: datetime | None
+    ) -> pb.MailOutcome:
+        taken_at = ended_at if status is Status.DELIVERED and hop else None
+        former = (note.facts.former_owner for note in self._adoptions if ended_at is not None and ended_at < note.at)
         return pb.MailOutcome(
             status=status,
             recipients=[address.encode(errors="replace").decode() for address in addresses],
             hop=hop,
             next_hop=name_hop(hop, self._names),
             reply=_show_reply(reply, hop),
-            node_name=owner,
+            node_name=next(former, self._node_name),
             delay_s=max(0.0, (taken_at - self._mail.entry.received_at).total_seconds()) if taken_at else 0.0,
             may_be_lost=taken_at is not None and any(outage.covers(hop, taken_at) for outage in self._outages),
         )
+
+
+def _rank_fate(fate: RecipientStatus) -> int:
+    if fate.apart is None:
+        return 1
+    return 2 if fate.apart.event == HistoryEvent.TAKEN else 0
+
+
+def _name_status(kind: EndKind) -> Status:
+    return Status.BOUNCED if kind is EndKind.EXPIRED else Status(kind.value)
 
 
 def _find_sole(texts: set[str]) -> str:
@@ -306,102 +297,121 @@ def _rank_report(late: LateOutcome) -> tuple[bool, bool]:
     return late.is_verified, late.kind is Later.COMPLAINED
 
 
-def _add_owners[Line: (HistoryNote, _Shown)](notes: Sequence[Line], node_name: str) -> list[tuple[Line, str]]:
-    """Pair each note with the name of the node that had the message then, which differs before a takeover."""
-    history = []
-    for note in reversed(notes):
-        history.append((note, node_name))
-        if note.event == HistoryEvent.ADOPTED and (adoption := AdoptionDetail.read(note.detail)):
-            node_name = adoption.former_owner
-    return history[::-1]
-
-
 def _show_reply(reply: str, hop: str) -> str:
     reply = reword_hold(reply)
     return strip_credit(reply) if hop.startswith(_PEER) else reply
 
 
-def _classify_delivery(delivery: QueuedDelivery, events: set[HistoryEvent]) -> Status:
-    """Return the status that people are shown for a delivery, given the events in the history of its message."""
-    if not delivery.state.final:
-        return Status.HELD if delivery.state is DeliveryState.HELD else Status.WAITING
-    if delivery.state is DeliveryState.RELAYED:
-        if delivery.class_id == EXPANSION and HistoryEvent.EXPANDED in events:
-            return Status.EXPANDED
-        if delivery.wait.reason is WaitReason.ANSWERED:
-            return _classify_handover(delivery.last_hop)
-        # Without a positive reply, the delivery was ended because another node was found to have the message.
-        return Status.PASSED if HistoryEvent.RELAYED in events else Status.DELIVERED
-    if name_departure(delivery):
-        return Status.PASSED
-    was_refused = delivery.wait.reason is WaitReason.ANSWERED and HistoryEvent.BOUNCED in events
-    has_failed = was_refused or delivery.state is DeliveryState.EXPIRED
-    return Status.REMOVED if HistoryEvent.REMOVED in events and not has_failed else Status.BOUNCED
+class _Timeline:
+    """The events of one message in the words of `find`. With `named` recipients, those of others are left out."""
 
+    def __init__(self, mail: FoundMail, histories: OwnHistories, named: Collection[str]) -> None:
+        self._mail = mail
+        self._histories = histories
+        self._is_narrowed = bool(named)
+        everybody = [recipient.address for recipient in mail.entry.envelope.recipients]
+        self._owners = histories.list_owners(address for address in everybody if not named or address in named)
+        self._whole_count = 0 if mail.entry.parent_id else len(everybody)
+        """An event for this many recipients need not name them. The targets of aliases are always named."""
+        endings = ((delivery.copy, delivery.ending) for delivery in mail.deliveries)
+        self._ordered = {(copy, ending.at) for copy, ending in endings if ending and ending.ordered_by}
+        is_member = bool(named) and len(mail.deliveries) > COPIES_MAX
+        self._of_message = {
+            position for position in histories.of_message if not (is_member and mail.notes[position].hop)
+        }
+        """The rows that name nobody. For a member of a list, that would be the attempts of all others in old rows."""
 
-def _classify_handover(hop: str) -> Status:
-    """Return the status of mail that `hop` has accepted: passed on to a peer, or else delivered."""
-    return Status.PASSED if hop.startswith(_PEER) else Status.DELIVERED
-
-
-def _list_events(mail: FoundMail, node_name: str, names: Mapping[str, str]) -> list[pb.MailEvent]:
-    """Return the arrival and the history of a message. What happened before a takeover bears the former node's name."""
-    entry = mail.entry
-    with_lines = list_divided_attempts(mail.notes)
-    taken = defaultdict[tuple[datetime, str], list[str]](list)
-    for line in mail.notes:
-        taken[line.at, line.hop] += line.taken
-    notes = tuple(
-        _reword(note, with_lines.keys(), taken[note.at, note.hop])
-        for note in mail.notes
-        if note.event != HistoryEvent.TAKEN  # the line of their attempt names these recipients
-    )
-    arrived_at = read_time(mail.queue_id) or entry.received_at
-    if entry.trace:
-        arrival = _Shown(arrived_at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
-    elif entry.client.startswith(history_events.EXPANSION):
-        arrival = _Shown(arrived_at, "created", detail=f"as {mail.queue_id} by the {entry.client}")
-    else:
-        arrival = _Shown(arrived_at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")
-    if len(notes) > EVENTS_MAX:
-        kept = EVENTS_MAX // 2
-        gap = _Shown(notes[kept].at, "omitted", detail=f"{len(notes) - 2 * kept} more events")
-        notes = (*notes[:kept], gap, *notes[-kept:])
-    events = []
-    for note, owner in _add_owners([arrival, *notes], node_name):
-        detail, reading = split_reading(note.detail)
-        events.append(
+    def convert(self, node_name: str, names: Mapping[str, str]) -> list[pb.MailEvent]:
+        """Return the arrival and the history. What happened before a takeover bears the former node's name."""
+        rows: list[tuple[_Shown, str]] = []
+        for position, note in reversed(list(enumerate(self._mail.notes))):
+            rows += [(shown, node_name) for shown in reversed(list(self._word_row(position, note)))]
+            node_name = note.facts.former_owner or node_name
+        rows.reverse()
+        if len(rows) > EVENTS_MAX:
+            kept = EVENTS_MAX // 2
+            first_omitted, owner = rows[kept]
+            gap = _Shown(first_omitted.at, "omitted", detail=f"{len(rows) - 2 * kept} more events")
+            rows[kept:-kept] = [(gap, owner)]
+        return [
             pb.MailEvent(
-                at=convert_time(note.at),
+                at=convert_time(shown.at),
                 node_name=owner,
-                queue_id=mail.queue_id,
-                event=note.event,
-                next_hop=name_hop(note.hop, names),
-                reply=_show_reply(note.reply, note.hop),
-                reading=reading,
-                detail=reword_hold(detail),
+                queue_id=self._mail.queue_id,
+                event=shown.event,
+                next_hop=name_hop(shown.hop, names),
+                reply=_show_reply(shown.reply, shown.hop),
+                reading=shown.reading,
+                detail=clean_text(reword_hold(shown.detail)),
+                words=clean_text(shown.words),
+                recipients=map(clean_text, shown.recipients[:NAMED_MAX]),
             )
+            for shown, owner in [(self._word_arrival(names), node_name), *rows]
+        ]
+
+    def _word_arrival(self, names: Mapping[str, str]) -> _Shown:
+        mail = self._mail
+        entry = mail.entry
+        at = read_time(mail.queue_id) or entry.received_at
+        if entry.trace:
+            return _Shown(at, "received", detail=f"from {names.get(entry.trace[-1], entry.trace[-1])}")
+        if entry.parent_id:
+            return _Shown(at, "created", detail=f"as {mail.queue_id} by the expansion of {entry.parent_id}")
+        return _Shown(at, "accepted", detail=f"from {mail.facts.client}" if entry.client else "")
+
+    def _word_row(self, position: int, note: HistoryNote) -> Iterator[_Shown]:
+        """Yield the events for a row: none if it is about others, and one for each reply of an acceptance."""
+        is_ordered = (note.facts.copy, note.at) in self._ordered
+        is_repeat = note.event == HistoryEvent.TAKEN or (is_ordered and note.event == HistoryEvent.FAILED)
+        owners = self._owners.get(position, {})
+        if position in self._of_message and not (owners and self._histories.is_divided(position)):
+            owners = {note.reply: []}
+        if is_repeat or not owners:
+            return
+        if note.event == HistoryEvent.ATTEMPT and self._histories.is_divided(position):
+            yield _Shown(note.at, note.event, note.hop, detail=DIFFERENT_REPLIES)
+        elif note.has_own_reply:
+            yield _word_own_reply(note, owners[note.reply], is_narrowed=self._is_narrowed)
+        else:
+            shown = _word_note(note, is_ordered=is_ordered)
+            yield from (self._add_names(shown._replace(reply=reply), some) for reply, some in owners.items())
+
+    def _add_names(self, shown: _Shown, addresses: Sequence[str]) -> _Shown:
+        """Name the recipients of an event, unless they are all or not known."""
+        if len(addresses) in (0, self._whole_count) or shown.event in LATE_EVENTS:
+            return shown
+        whose = f"for {join_some(addresses, NAMED_MAX)}"
+        if is_wait(shown.event, shown.reply, shown.detail):  # its detail is shown in place of the reply
+            return shown._replace(recipients=addresses, words=whose)
+        return shown._replace(
+            detail="; ".join(filter(None, (whose, shown.detail))),
+            words=shown.words and f"{whose}; {shown.words}",
+            recipients=addresses,
         )
-    return events
 
 
-def _reword(note: HistoryNote, divided: Container[tuple[datetime, str]], taken: Sequence[str]) -> _Shown:
-    """Replace the queue's own terms in a line of the history, whose stored form other code and releases read.
+def _word_own_reply(note: HistoryNote, addresses: Sequence[str], *, is_narrowed: bool) -> _Shown:
+    """Word a row that has the reply of some recipients, of whom `addresses` are shown."""
+    facts = note.facts
+    whose = join_some(addresses, NAMED_MAX)
+    if not is_narrowed:
+        whose = ", ".join(facts.recipients) + (f" and {facts.unnamed_count} more" if facts.unnamed_count else "")
+    return _Shown(note.at, note.event, note.hop, "", f"for {whose}: {note.reply}", facts.reading, recipients=addresses)
 
-    The attempts in `divided` have got several replies, which the lines after them give with their recipients.
-    `taken` has the recipients that the line's attempt has accepted, if others have got another reply.
-    """
-    shown = _Shown(note.at, note.event, note.hop, note.reply, reword_hold(note.detail))
-    if note.event == HistoryEvent.ATTEMPT and (note.at, note.hop) in divided:
-        return shown._replace(reply="", detail=DIFFERENT_REPLIES)
+
+def _word_note(note: HistoryNote, *, is_ordered: bool) -> _Shown:
+    """Word a row without its recipients. `is_ordered` says that an order has ended its delivery at that moment."""
+    facts = note.facts
+    shown = _Shown(note.at, note.event, note.hop, note.reply, note.detail, facts.reading)
+    if facts.outcome:
+        return shown._replace(detail=f"{facts.outcome} {note.detail}".strip(), words=word_attempt(note))
     if note.event == HistoryEvent.RELAYED:
-        shown = shown._replace(event=_classify_handover(note.hop) if note.hop else Status.PASSED)
-        return shown._replace(detail=f"for {join_some(taken, NAMED_MAX)}; {shown.detail}") if taken else shown
-    if line := RecipientsDetail.read(note.detail):
-        return shown._replace(detail=f"for {line.describe()}")
-    if note.event != HistoryEvent.BOUNCED or not (notice := NoticeDetail.read(note.detail)):
+        return shown._replace(event=classify_handover(note.hop) if note.hop else Status.PASSED)
+    notice = facts.notice
+    if notice is None:
         return shown
     if notice.is_bounce:
-        return shown._replace(detail=f"the bounce to the sender has the id {notice.queue_id}")
+        event = "notified" if is_ordered else note.event  # the row of the order says that the mail has bounced
+        return shown._replace(event=event, detail=f"the bounce to the sender has the id {notice.queue_id}")
     detail = f"message {notice.queue_id} tells the sender that the mail is {' and '.join(notice.actions)}"
     return shown._replace(event="notified", detail=detail)

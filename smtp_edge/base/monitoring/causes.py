@@ -725,10 +725,10 @@ class Cause(enum.StrEnum):
         name="named-hosts-out",
         topic=Topic.QUEUE,
         level=CRITICAL,
-        title="mail waits for the hosts that a table, a sink or its header has named",
+        title="mail waits for the hosts that a route, a table, a sink or its header has named",
         step=_SEE_QUEUE,
         text="""
-            Mail may use none of the hosts that a table, a sink or another node's route has named for it, or
+            Mail may use none of the hosts that a table, a sink or a route has named for it, or
             that [its header demands](providers.md#instructions-in-the-header). `smtpmesh why` says what each host
             needs. Bring one back, or name a second host in the table and run `smtpmesh queue retry`. Mail that has left
             its first node, or waits for its provider, needs `smtpmesh queue move --to-class ROUTE`.

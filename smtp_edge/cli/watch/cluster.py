@@ -19,6 +19,7 @@ from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
 from smtp_edge.cli.shared.endpoints import open_client
 from smtp_edge.cli.shared.tables import count_of, duration, latency, pairs, table, wrap
+lazy from smtp_edge.admin.client.state import has_stopped
 lazy from smtpmesh.admin.v1 import admin_pb2 as pb
 
 ROOT_SHOWN = 8
@@ -105,7 +106,7 @@ def show_nodes(answer: pb.ListNodesResponse, *, wide: bool = False) -> str:
     """
     more_head = ("id", "zone", "tags", "gossip", "mesh") if wide else ()
     gone = {node.node_id for node in answer.nodes if node.state in GONE_STATES}
-    rows = [[*_build_node_row(node, answer.database_root, wide=wide), _seen_by(node, gone)] for node in answer.nodes]
+    rows = [[*_build_node_row(node, answer, wide=wide), _seen_by(node, gone)] for node in answer.nodes]
     head = (
         "name", "state", "since", *more_head, "version", "database",
         "in sync", "lag", "rtt", "heard", "waiting", "seen by",
@@ -123,12 +124,13 @@ def _describe_copies(nodes: Sequence[pb.Node]) -> list[str]:
     return [wrap(f"{', '.join(names)}: {words}") for words, names in groups.items() if names]
 
 
-def _build_node_row(node: pb.Node, own_root: str, *, wide: bool) -> list[object]:
-    """Return the cells of one node. `own_root` is the hash of the gossip database of the node that was asked."""
-    row: list[object] = [node.name, node.state, duration(node.since_s)]
+def _build_node_row(node: pb.Node, answer: pb.ListNodesResponse, *, wide: bool) -> list[object]:
+    """Return the cells of one of the nodes in an answer."""
+    state = "stopped" if node.state == "left" and has_stopped(node, answer.nodes) else node.state
+    row: list[object] = [node.name, state, duration(node.since_s)]
     if wide:
         row += [node.node_id, node.zone, ",".join(node.tags) or "-", node.gossip_address, node.mesh_address]
-    root = own_root if node.self else node.root
+    root = answer.database_root if node.self else node.root
     in_sync = "yes" if node.in_sync else "no"
     return [
         *row,

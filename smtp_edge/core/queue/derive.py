@@ -83,6 +83,7 @@ def derive(parent: QueueEntry | None, derivation: Derivation, draft: Draft, orig
                 expires_at=parent.expires_at,
                 received_field=parent.received_field,
                 first_client=parent.submitter,
+                parent_id=parent.queue_id,
             )
         case Derivation.ANSWER:
             return replace(entry, written_by=written_by.for_answer())

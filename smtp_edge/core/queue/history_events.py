@@ -1,16 +1,16 @@
-"""Defines the events of a message's history, and the lines whose detail programs read.
+"""Defines the events of a message's history, and the sentences that its rows have as their detail.
 
-The detail is stored as text, which operators see and other releases read. Each kind of line therefore has its writer
-and its reader here, and all other code uses its fields. A reader must go on understanding what is already stored.
+The sentences are only shown. Programs read the typed facts of a row (`NoteFacts`).
 """
 
 import enum
 import re
-from collections.abc import Iterable
 from typing import NamedTuple
 
-EXPANSION = "expansion of"
-"""The prefix of `QueueEntry.client` that marks mail to the targets of aliases and lists."""
+EXPANSION_CLIENT = "expansion of "
+"""How `QueueEntry.client` begins for mail to the targets of aliases and lists."""
+REMARK = "; the sink adds: "
+NO_MESSAGES = "nothing is sent on"
 
 
 class HistoryEvent(enum.StrEnum):
@@ -39,6 +39,8 @@ class HistoryEvent(enum.StrEnum):
     REMOVED = "removed"
     MOVED = "moved"
     REROUTED = "rerouted"
+    DIVIDED = "divided"
+    """Some recipients have become deliveries of their own."""
     ADOPTED = "adopted"
     """The message was taken over from a dead node."""
     ENDED = "ended"
@@ -55,6 +57,18 @@ class HistoryEvent(enum.StrEnum):
         event._name_ = "UNKNOWN"
         event._value_ = str(value)
         return event
+
+
+ENDS_APART = (HistoryEvent.TAKEN, HistoryEvent.FAILED, HistoryEvent.EXPIRED)
+"""The events with which the recipients that a row names end apart from their delivery."""
+OWN_REPLIES = (*ENDS_APART, HistoryEvent.DEFERRED, HistoryEvent.HELD)
+"""The events of the rows that can name recipients with their own reply to an attempt."""
+LATE_EVENTS = (
+    HistoryEvent.BOUNCED_LATER,
+    HistoryEvent.BOUNCED_LATER_UNVERIFIED,
+    HistoryEvent.COMPLAINED,
+    HistoryEvent.COMPLAINED_UNVERIFIED,
+)
 
 
 def is_wait(event: str, reply: str, detail: str) -> bool:
@@ -83,50 +97,6 @@ def split_reading(text: str) -> tuple[str, str]:
     return (text[: found.start()], found[1]) if found else (text, "")
 
 
-# -- the recipients of a TAKEN line --
-
-_ADDRESS = re.compile(r'(?:"(?:[^"\\]|\\.)*+"|[^ ])++')
-"""A quoted local part may contain spaces."""
-
-
-def write_taken(addresses: Iterable[str]) -> str:
-    return " ".join(addresses)
-
-
-def read_taken(detail: str) -> list[str]:
-    return _ADDRESS.findall(detail)
-
-
-_REMARK = "; the sink adds: "
-
-
-class AttemptDetail(NamedTuple):
-    """How an attempt has ended."""
-
-    kind: str
-    """The value of its `OutcomeKind`."""
-    circumstances: str
-
-    def __str__(self) -> str:
-        return f"{self.kind} {self.circumstances}" if self.circumstances else str(self.kind)
-
-    @classmethod
-    def read(cls, detail: str) -> AttemptDetail:
-        kind, _, circumstances = detail.partition(" ")
-        return cls(kind, circumstances)
-
-    def add_remark(self, remark: str) -> AttemptDetail:
-        """Return the line with a sink's words for the operator, if there are any."""
-        return AttemptDetail(self.kind, self.circumstances + _REMARK + remark) if remark else self
-
-    @property
-    def remark(self) -> str:
-        return self.circumstances.partition(_REMARK)[2]
-
-
-_RECIPIENTS = re.compile(r'delivery (\d+) to ((?>"(?:[^"\\]|\\.)*+"|.)*?)(?: and (\d+) more)?: (.*)')
-
-
 class RecipientsDetail(NamedTuple):
     """Names those recipients of the delivery `copy` who have got one negative reply."""
 
@@ -144,15 +114,6 @@ class RecipientsDetail(NamedTuple):
     def __str__(self) -> str:
         return f"delivery {self.copy} to {self.describe()}"
 
-    @classmethod
-    def read(cls, detail: str) -> RecipientsDetail | None:
-        found = _RECIPIENTS.fullmatch(detail)
-        if found is None:
-            return None
-        copy, names, more, reply = found.groups()
-        addresses = tuple(name.removesuffix(",") for name in _ADDRESS.findall(names))
-        return cls(int(copy), addresses, int(more or 0), *split_reading(reply))
-
 
 class NoticeDetail(NamedTuple):
     """Names a bounce or another notice to the sender, with its actions (RFC 3464)."""
@@ -167,14 +128,6 @@ class NoticeDetail(NamedTuple):
     def __str__(self) -> str:
         return f"DSN {self.queue_id} {' '.join(self.actions)}"
 
-    @classmethod
-    def read(cls, detail: str) -> NoticeDetail | None:
-        found = re.fullmatch(r"DSN (\S+) (.*)", detail)
-        return cls(found[1], tuple(found[2].split())) if found else None
-
-
-_NO_MESSAGES = "nothing is sent on"
-
 
 class ExpansionDetail(NamedTuple):
     """Names the messages that have replaced a delivery."""
@@ -184,12 +137,7 @@ class ExpansionDetail(NamedTuple):
     queue_ids: tuple[str, ...]
 
     def __str__(self) -> str:
-        return f"{self.cause} to {self.recipient_count} recipients: {' '.join(self.queue_ids) or _NO_MESSAGES}"
-
-    @classmethod
-    def read(cls, detail: str) -> ExpansionDetail | None:
-        found = re.fullmatch(r"(.*) to (\d+) recipients: (.*)", detail)
-        return cls(found[1], int(found[2]), tuple(found[3].removesuffix(_NO_MESSAGES).split())) if found else None
+        return f"{self.cause} to {self.recipient_count} recipients: {' '.join(self.queue_ids) or NO_MESSAGES}"
 
 
 _OUTDATED = ", and held: the copy may be out of date"
@@ -203,8 +151,3 @@ class AdoptionDetail(NamedTuple):
 
     def __str__(self) -> str:
         return f"from {self.former_owner}{_OUTDATED if self.is_held else ''}"
-
-    @classmethod
-    def read(cls, detail: str) -> AdoptionDetail | None:
-        found = re.match(r"from ([^\s,]+)", detail)
-        return cls(found[1], detail.endswith(_OUTDATED)) if found else None

@@ -11,10 +11,9 @@ from typing import NamedTuple
 
 from router.addresses import canonical_address
 from router.decision import PEER
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory
+from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory, NoteFacts
 from smtp_edge.core.queue.history_events import (
     HistoryEvent,
-    RecipientsDetail,
 )
 
 UNVERIFIED = " (unverified)"
@@ -43,7 +42,8 @@ class LateOutcome:
     def build_note(self) -> HistoryNote:
         """Return the line for the message's history."""
         event = self.kind.value if self.is_verified else self.kind + UNVERIFIED
-        return HistoryNote(self.at, HistoryEvent(event), self.hop, self.words, self.recipient)
+        facts = NoteFacts(recipients=(self.recipient,))
+        return HistoryNote(self.at, HistoryEvent(event), self.hop, self.words, self.recipient, facts)
 
     def covers(self, other: LateOutcome) -> bool:
         """Return True if `other` would add nothing to this outcome."""
@@ -71,7 +71,8 @@ def list_late_outcomes(notes: Sequence[HistoryNote]) -> Iterator[LateOutcome]:
     for note in notes:
         for kind in Later:
             if note.event in list_events(kind):
-                yield LateOutcome(kind, note.detail, note.hop, note.reply, note.event == kind.value, note.at)
+                for recipient in note.facts.recipients:
+                    yield LateOutcome(kind, recipient, note.hop, note.reply, note.event == kind.value, note.at)
 
 
 def list_handovers(mail: MessageHistory, addresses: Container[str]) -> Iterator[Handover]:
@@ -99,5 +100,4 @@ def _is_exit(hop: str) -> bool:
 
 def _list_refused(notes: Sequence[HistoryNote]) -> set[str]:
     """Return the recipients that the history names as refused in an attempt that others have passed."""
-    lines = (RecipientsDetail.read(note.detail) for note in notes if note.event == HistoryEvent.FAILED)
-    return {address for line in lines if line for address in line.addresses}
+    return {address for note in notes if note.event == HistoryEvent.FAILED for address in note.facts.recipients}

@@ -10,13 +10,14 @@ import psycopg
 from psycopg.types.json import Jsonb
 
 from smtp_edge.core.queue.sql.schema.connection import Result
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_COLUMNS
 from smtp_edge.core.queue.sql.schema.rows import CLAIMED, DELIVERY_NAMES, DELIVERY_TYPES, build_end_test, to_json
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 from smtp_edge.core.queue.sql.writing import history
 from smtp_edge.core.queue.sql.writing.bulk_rows import END_COLUMNS, SET_END, Done, EndSet, add_puts
 from smtp_edge.core.queue.sql.writing.changes import RecordHistory
 from smtp_edge.core.queue.sql.writing.group_commit import Job, JobResult
-from smtp_edge.core.queue.sql.writing.insert import ENTRY_COLUMNS, NOTE_COLUMNS, NewRows
+from smtp_edge.core.queue.sql.writing.insert import ENTRY_COLUMNS, NewRows
 from smtp_edge.features.postgres.connection import PostgresConnection
 
 TYPES = {"at": int, "size_bytes": int, **DELIVERY_TYPES}

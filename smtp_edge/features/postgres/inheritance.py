@@ -12,14 +12,15 @@ from smtp_edge.core.queue.entry import DeliveryState
 from smtp_edge.core.queue.sql.finding.presence import INHERITED
 from smtp_edge.core.queue.sql.finding.tallies import OUTAGE_LOG
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_COLUMNS
 from smtp_edge.core.queue.sql.schema.rows import DELIVERY_DEFAULTS, DELIVERY_NAMES, SCHEMA_VERSION, split_rows
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 from smtp_edge.core.queue.sql.writing.changes import Change
-from smtp_edge.core.queue.sql.writing.insert import ENTRY_COLUMNS, NOTE_COLUMNS
+from smtp_edge.core.queue.sql.writing.insert import ENTRY_COLUMNS
 from smtp_edge.core.queue.sql.writing.moved import count_moved
 from smtp_edge.features.postgres.connection import PostgresConnection
 from smtp_edge.features.postgres.tables import quote
-from smtp_edge.features.postgres.takeover import Cursor, build_insert
+from smtp_edge.features.postgres.takeover import FACTS_IF_ANY, Cursor, build_insert
 
 STEP_COUNT = 500
 """The most messages, refusals and counts that one transaction moves. New mail is committed in between."""
@@ -79,7 +80,7 @@ def _move_messages(connection: Connection, cursor: Cursor, source: str, totals: 
     new = sorted(set(queue_ids).difference(queue_id for (queue_id,) in known))
     is_new = "WHERE queue_id = ANY(%(new)s)"
     key = "CASE WHEN NOT EXISTS (SELECT 1 FROM entry e WHERE e.accept_key = m.accept_key) THEN accept_key END"
-    added = {  # the table of release 0.1.0 lacks these columns
+    added = {  # the tables of earlier releases lack these columns
         name: f"coalesce((to_jsonb(d) ->> '{name}')::{'text' if default == '' else 'int8'}, {default!r})"
         for name, default in DELIVERY_DEFAULTS.items()
     }
@@ -88,7 +89,7 @@ def _move_messages(connection: Connection, cursor: Cursor, source: str, totals: 
         notes AS (DELETE FROM {source}.note WHERE queue_id = ANY(%(ids)s) RETURNING *),
         deliveries AS (DELETE FROM {source}.delivery WHERE queue_id = ANY(%(ids)s) RETURNING *),
         a AS ({build_insert("entry", ENTRY_COLUMNS, f"entries m {is_new}", accept_key=key)}),
-        b AS ({build_insert("note", NOTE_COLUMNS, f"notes {is_new} ORDER BY rowid")})
+        b AS ({build_insert("note", NOTE_COLUMNS, f"notes {is_new} ORDER BY rowid", facts=FACTS_IF_ANY)})
         {build_insert("delivery", DELIVERY_NAMES, f"deliveries d {is_new}", **added)}
         RETURNING class_id, received_at, state""",
         {"ids": queue_ids, "new": new},

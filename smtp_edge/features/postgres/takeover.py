@@ -17,13 +17,14 @@ from typing import Any
 import psycopg
 
 from router.policy import PolicyRefusal
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, Key, KnownRequest, to_us
+from smtp_edge.core.queue.entry import DeliveryState, EndKind, HistoryNote, Key, KnownRequest, NoteFacts, to_us
 from smtp_edge.core.queue.history_events import (
     AdoptionDetail,
     HistoryEvent,
 )
 from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.core.queue.sql.schema.large_rows import IS_LARGE_ROW
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_COLUMNS, TEXT_COLUMNS, encode_facts
 from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
     DEFERRED,
@@ -38,13 +39,12 @@ from smtp_edge.core.queue.sql.schema.rows import (
     split_rows,
 )
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
-from smtp_edge.core.queue.sql.schema.wait_rows import upgrade_messages
+from smtp_edge.core.queue.sql.schema.wait_rows import upgrade_messages, write_ending
 from smtp_edge.core.queue.sql.writing import requests
 from smtp_edge.core.queue.sql.writing.changes import Change
 from smtp_edge.core.queue.sql.writing.custody import read_custody
 from smtp_edge.core.queue.sql.writing.insert import (
     ENTRY_COLUMNS,
-    NOTE_COLUMNS,
     accept_key,
     add_note,
     release_older_keys,
@@ -55,6 +55,8 @@ from smtp_edge.core.queue.wait_text import ADD_RESTORE_HOLD
 from smtp_edge.features.postgres.connection import PostgresConnection, compute_lock_key
 from smtp_edge.features.postgres.tables import quote
 
+FACTS_IF_ANY = "to_jsonb(notes) ->> 'facts'"
+"""SQL for the column `facts` of the rows `notes`, which the table of 0.14.0 lacks."""
 STEP_COUNT = 1000
 """Most messages of a dead node that are taken over in one transaction. New mail is committed in between."""
 QUEUES = """SELECT ARRAY(SELECT name FROM _smtpmesh.relay
@@ -155,7 +157,7 @@ class TakeOver(Change[TakenOver]):
             "token": "token + 1",
             "claimed_by": "''",
         }
-        delivery |= {  # the table of release 0.1.0 lacks these columns
+        delivery |= {  # the tables of earlier releases lack these columns
             name: f"coalesce((to_jsonb(deliveries) ->> '{name}')::{'text' if default == '' else 'int8'}, {default!r})"
             for name, default in DELIVERY_DEFAULTS.items()
         }
@@ -164,10 +166,10 @@ class TakeOver(Change[TakenOver]):
             notes AS (DELETE FROM {source}.note WHERE queue_id = ANY(%(ids)s) RETURNING *),
             deliveries AS (DELETE FROM {source}.delivery WHERE queue_id = ANY(%(ids)s) RETURNING *),
             a AS ({build_insert("entry", ENTRY_COLUMNS, "entries m", **entry)}),
-            b AS ({build_insert("note", NOTE_COLUMNS, "notes ORDER BY rowid")}),
+            b AS ({build_insert("note", NOTE_COLUMNS, "notes ORDER BY rowid", facts=FACTS_IF_ANY)}),
             c AS (INSERT INTO note ({NOTE_COLUMNS}) SELECT queue_id, %(at)s, 'adopted', '', '',
                 %(from)s || CASE WHEN queue_id IN (SELECT queue_id FROM deliveries WHERE {DOUBTFUL})
-                    THEN ', which may have sent it' ELSE '' END
+                    THEN ', which may have sent it' ELSE '' END, %(facts)s
                 FROM entries),
             d AS (INSERT INTO _smtpmesh.takeover AS t SELECT %(owner)s, %(heir)s, count(*) FROM entries
                 ON CONFLICT (name, heir) DO UPDATE SET messages = t.messages + excluded.messages)
@@ -178,6 +180,7 @@ class TakeOver(Change[TakenOver]):
                 "at": to_us(self.at),
                 "latest": to_us(self.at + self.pause_max),
                 "from": str(AdoptionDetail(self.owner)),
+                "facts": encode_facts(NoteFacts(former_owner=self.owner)),
                 "owner": self.owner,
                 "heir": self.heir,
             },
@@ -277,11 +280,12 @@ def _end(connection: Connection, totals: TotalsChanges, key: Key, reason: str, a
     ).fetchone()
     after = DeliveryState.RELAYED.value
     connection.execute(
-        f"UPDATE delivery SET state = ?, due_at = NULL, in_doubt_hop = '' WHERE {condition}", (after, *key)
+        f"UPDATE delivery SET state = ?, due_at = NULL, in_doubt_hop = '', ending = ? WHERE {condition}",
+        (after, write_ending(EndKind.PASSED, to_us(at)), *key),
     )
     totals.add(class_id, received_us, state, after)
-    queue_id, _ = key
-    add_note(connection, queue_id, HistoryNote(at, HistoryEvent.RELAYED, detail=reason))
+    queue_id, copy = key
+    add_note(connection, queue_id, HistoryNote(at, HistoryEvent.RELAYED, detail=reason), copy)
     finish_if_done(connection, totals, queue_id, at)
 
 
@@ -305,7 +309,7 @@ def hold_stopped(connection: Connection, _totals: TotalsChanges, own_name: str, 
             f"""WITH held AS (UPDATE {schema}.delivery SET state = '{HELD}', token = token + 1, claimed_by = '',
                 due_at = NULL, {ADD_RESTORE_HOLD}
                 WHERE state IN ('{QUEUED}', '{CLAIMED}', '{DEFERRED}', '{HELD}') RETURNING queue_id)
-            INSERT INTO {schema}.note ({NOTE_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
+            INSERT INTO {schema}.note ({TEXT_COLUMNS}) SELECT queue_id, ?, ?, '', '', ? FROM held""",
             (to_us(note.at), str(note.event), note.detail),
         ).rowcount
     return count

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean
 
+from router.hop_ids import PEER_PREFIX
 from smtp_edge.tools.web.nodes import Json
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -23,10 +24,15 @@ class LinkMemory:
         """Each such link, as it was last seen working."""
 
     def record(self, links: Sequence[pb.Link], relays: Sequence[Json]) -> None:
-        """Take in the advertised links. Forget those of former members, and those that a running node has removed."""
+        """Take in the advertised links. Forget those of former members, and those removed between running nodes."""
         advertised = {(link.origin_name, link.hop): link for link in links}
         absent = {relay["name"] for relay in relays if relay["listed"] and not relay["present"]}
-        kept = {ends: link for ends, link in self.worked.items() if ends in advertised or ends[0] in absent}
+        to_absent = {PEER_PREFIX + relay["node_id"] for relay in relays if relay["name"] in absent}
+        kept = {
+            (origin, hop): link
+            for (origin, hop), link in self.worked.items()
+            if (origin, hop) in advertised or origin in absent or hop in to_absent
+        }
         self.worked = kept | {ends: link for ends, link in advertised.items() if link.state == "up"}
 
 

@@ -75,7 +75,7 @@ def test_an_order_fails_for_an_absent_node_unless_that_has_stopped_without_mail(
 
         assert ask(a, "sender", "stop", "ann").exit_code == 0
         stop(c)
-        wait_until(lambda: "left" in ask(a, "nodes").stdout, 30, "the relay is known to have stopped")
+        wait_until(lambda: "stopped" in ask(a, "nodes").stdout, 30, "the relay is known to have stopped")
         assert list_codes() == dict.fromkeys(commands, 0)
         assert say("host drain main").endswith("; it learns the order when it is back")
         assert "there is no smart host 'mian'" in say("host drain mian")
@@ -105,7 +105,7 @@ def test_orders_quotas_and_history_survive_the_loss_of_all_data_folders(folder: 
             wait_until(lambda: len(keeper.messages) == 3, 60, "the mail arrives")
             wait_empty(calls, cluster.relays)
             stop(b)
-            wait_until(lambda: "left" in order(a, "nodes"), 30, "the other relay is known to have stopped")
+            wait_until(lambda: "stopped" in order(a, "nodes"), 30, "the other relay is known to have stopped")
             for said in give_all(a):
                 assert "relay-b" in said
                 assert "when it is back" in said

@@ -2105,7 +2105,7 @@ class Selection(_message.Message):
 
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """addresses"""
+        """addresses or @domain; an address also selects its targets as an alias or a list"""
 
     @_builtins.property
     def message_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2197,6 +2197,7 @@ class QueuedDelivery(_message.Message):
     BLOCKED_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     OWN_REPLIES_FIELD_NUMBER: _builtins.int
+    ENDING_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     copy: _builtins.int
     class_id: _builtins.str
@@ -2228,6 +2229,8 @@ class QueuedDelivery(_message.Message):
     """it is not attempted until `reason` has gone, whatever next_attempt_at says"""
     cause: _builtins.str
     """the hosts for which it waits, with their faults; for people; empty: `reason` says all"""
+    ending: _builtins.str
+    """in Why and GetMessage: delivered, passed, expanded, bounced, expired or removed; empty: it waits"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2264,10 +2267,11 @@ class QueuedDelivery(_message.Message):
         blocked: _builtins.bool = ...,
         cause: _builtins.str = ...,
         own_replies: _abc.Iterable[Global___OwnReply] | None = ...,
+        ending: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "own_replies", b"own_replies", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace", "unselected_count", b"unselected_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["about", b"about", "attempts", b"attempts", "blocked", b"blocked", "cause", b"cause", "class_id", b"class_id", "copy", b"copy", "ending", b"ending", "in_doubt_hop", b"in_doubt_hop", "last_hop", b"last_hop", "last_reply", b"last_reply", "next_attempt_at", b"next_attempt_at", "own_replies", b"own_replies", "priority", b"priority", "queue_id", b"queue_id", "reason", b"reason", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "sender", b"sender", "size_bytes", b"size_bytes", "stage", b"stage", "state", b"state", "trace", b"trace", "unselected_count", b"unselected_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2456,7 +2460,7 @@ class WhyRequest(_message.Message):
     deliveries_max: _builtins.int
     """unfinished ones are preferred; 0: all"""
     recipient: _builtins.str
-    """if the message has this recipient, only its deliveries are explained"""
+    """if the message has this recipient, only its deliveries, or those to its targets, are explained"""
     def __init__(
         self,
         *,
@@ -2484,6 +2488,7 @@ class WhyResponse(_message.Message):
     DELIVERIES_FIELD_NUMBER: _builtins.int
     TAKEN_OVER_FIELD_NUMBER: _builtins.int
     DELIVERIES_OMITTED_FIELD_NUMBER: _builtins.int
+    LACKS_RECIPIENT_FIELD_NUMBER: _builtins.int
     queue_id: _builtins.str
     node_name: _builtins.str
     sender: _builtins.str
@@ -2493,6 +2498,8 @@ class WhyResponse(_message.Message):
     """"from NODE", and whether that may have sent it; empty: it was always this node's"""
     deliveries_omitted: _builtins.int
     """because of `deliveries_max`"""
+    lacks_recipient: _builtins.bool
+    """the request's `recipient` is not among those at this node"""
     @_builtins.property
     def deliveries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeliveryReason]: ...
     def __init__(
@@ -2506,10 +2513,11 @@ class WhyResponse(_message.Message):
         deliveries: _abc.Iterable[Global___DeliveryReason] | None = ...,
         taken_over: _builtins.str = ...,
         deliveries_omitted: _builtins.int = ...,
+        lacks_recipient: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "deliveries_omitted", b"deliveries_omitted", "expires_at", b"expires_at", "node_name", b"node_name", "queue_id", b"queue_id", "received_at", b"received_at", "sender", b"sender", "taken_over", b"taken_over"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliveries", b"deliveries", "deliveries_omitted", b"deliveries_omitted", "expires_at", b"expires_at", "lacks_recipient", b"lacks_recipient", "node_name", b"node_name", "queue_id", b"queue_id", "received_at", b"received_at", "sender", b"sender", "taken_over", b"taken_over"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2843,6 +2851,10 @@ class ChangeQueueResponse(_message.Message):
     STILL_HELD_FIELD_NUMBER: _builtins.int
     PLANNED_FIELD_NUMBER: _builtins.int
     EXAMPLES_FIELD_NUMBER: _builtins.int
+    TARGETS_FIELD_NUMBER: _builtins.int
+    TARGET_COUNT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    SHARED_COUNT_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     changed: _builtins.int
     under_way: _builtins.int
@@ -2860,6 +2872,8 @@ class ChangeQueueResponse(_message.Message):
     """not selected, so they are split off from the changed deliveries and stay as they were"""
     still_held: _builtins.int
     """changed: one hold was released, but they have another"""
+    target_count: _builtins.int
+    shared_count: _builtins.int
     @_builtins.property
     def queue_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of what was changed"""
@@ -2871,6 +2885,14 @@ class ChangeQueueResponse(_message.Message):
     @_builtins.property
     def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the first addresses of `planned`"""
+
+    @_builtins.property
+    def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In a dry run, the recipients that are selected as targets of an alias or a list. Only the first are listed."""
+
+    @_builtins.property
+    def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedTarget]:
+        """Likewise those selected recipients who get one copy for several of the client's addresses."""
 
     def __init__(
         self,
@@ -2888,14 +2910,43 @@ class ChangeQueueResponse(_message.Message):
         still_held: _builtins.int = ...,
         planned: _abc.Iterable[Global___PlannedDelivery] | None = ...,
         examples: _abc.Iterable[_builtins.str] | None = ...,
+        targets: _abc.Iterable[_builtins.str] | None = ...,
+        target_count: _builtins.int = ...,
+        shared: _abc.Iterable[Global___SharedTarget] | None = ...,
+        shared_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "examples", b"examples", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "planned", b"planned", "queue_ids", b"queue_ids", "still_held", b"still_held", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_copy", b"after_copy", "after_id", b"after_id", "changed", b"changed", "damaged", b"damaged", "examples", b"examples", "node_name", b"node_name", "other_recipients", b"other_recipients", "other_route", b"other_route", "planned", b"planned", "queue_ids", b"queue_ids", "shared", b"shared", "shared_count", b"shared_count", "still_held", b"still_held", "target_count", b"target_count", "targets", b"targets", "under_way", b"under_way", "unfit", b"unfit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ChangeQueueResponse: _TypeAlias = ChangeQueueResponse  # noqa: Y015
+
+@_typing.final
+class SharedTarget(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the client's addresses"""
+
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        sources: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "sources", b"sources"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedTarget: _TypeAlias = SharedTarget  # noqa: Y015
 
 @_typing.final
 class GetMessageRequest(_message.Message):
@@ -2979,12 +3030,18 @@ class HistoryNote(_message.Message):
     HOP_FIELD_NUMBER: _builtins.int
     REPLY_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    WORDS_FIELD_NUMBER: _builtins.int
+    TELLS_FAILURE_FIELD_NUMBER: _builtins.int
     at: _builtins.str
     """RFC 3339"""
     event: _builtins.str
     hop: _builtins.str
     reply: _builtins.str
     detail: _builtins.str
+    words: _builtins.str
+    """`detail` for people, if that has the router's terms"""
+    tells_failure: _builtins.bool
+    """a recipient has failed, and the sender was told or is null"""
     def __init__(
         self,
         *,
@@ -2993,10 +3050,12 @@ class HistoryNote(_message.Message):
         hop: _builtins.str = ...,
         reply: _builtins.str = ...,
         detail: _builtins.str = ...,
+        words: _builtins.str = ...,
+        tells_failure: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "detail", b"detail", "event", b"event", "hop", b"hop", "reply", b"reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "detail", b"detail", "event", b"event", "hop", b"hop", "reply", b"reply", "tells_failure", b"tells_failure", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3157,6 +3216,8 @@ class SearchRequest(_message.Message):
     ORIGINS_FIELD_NUMBER: _builtins.int
     WITH_EVENTS_FIELD_NUMBER: _builtins.int
     RECIPIENTS_MAX_FIELD_NUMBER: _builtins.int
+    NAMED_BY_FIELD_NUMBER: _builtins.int
+    GIVEN_FIELD_NUMBER: _builtins.int
     before: _builtins.str
     """where the last page ended; positions are ordered by time, and valid at every node"""
     limit: _builtins.int
@@ -3171,6 +3232,14 @@ class SearchRequest(_message.Message):
     def origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """return all records of these messages instead, also those that `filter` does not match"""
 
+    @_builtins.property
+    def named_by(self) -> Global___MailFilter:
+        """with `origins`: names recipients in place of `filter`, but leaves no outcome out"""
+
+    @_builtins.property
+    def given(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """also names the recipients that came from these addresses (MailRecord.given)"""
+
     def __init__(
         self,
         *,
@@ -3180,10 +3249,12 @@ class SearchRequest(_message.Message):
         origins: _abc.Iterable[_builtins.str] | None = ...,
         with_events: _builtins.bool = ...,
         recipients_max: _builtins.int = ...,
+        named_by: Global___MailFilter | None = ...,
+        given: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "named_by", b"named_by"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "filter", b"filter", "limit", b"limit", "origins", b"origins", "recipients_max", b"recipients_max", "with_events", b"with_events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "filter", b"filter", "given", b"given", "limit", b"limit", "named_by", b"named_by", "origins", b"origins", "recipients_max", b"recipients_max", "with_events", b"with_events"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3255,6 +3326,9 @@ class MailRecord(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     MATCHES_FIELD_NUMBER: _builtins.int
     EXPANDED_TO_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    GIVEN_FIELD_NUMBER: _builtins.int
+    KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     queue_id: _builtins.str
     origin: _builtins.str
@@ -3272,6 +3346,10 @@ class MailRecord(_message.Message):
     size_bytes: _builtins.int
     matches: _builtins.bool
     """the request's filter"""
+    parent_id: _builtins.str
+    """the queue id of the message from which a list or an alias has made it"""
+    knows_sources: _builtins.bool
+    """it is recorded from which of the client's addresses each recipient came"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """first those that the filter names"""
@@ -3285,6 +3363,10 @@ class MailRecord(_message.Message):
     @_builtins.property
     def expanded_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """queue ids of the messages with which a list or an alias has replaced it"""
+
+    @_builtins.property
+    def given(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """with `expanded_to`: the client's addresses for the named recipients"""
 
     def __init__(
         self,
@@ -3305,10 +3387,13 @@ class MailRecord(_message.Message):
         events: _abc.Iterable[Global___MailEvent] | None = ...,
         matches: _builtins.bool = ...,
         expanded_to: _abc.Iterable[_builtins.str] | None = ...,
+        parent_id: _builtins.str = ...,
+        given: _abc.Iterable[_builtins.str] | None = ...,
+        knows_sources: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "events", b"events", "expanded_to", b"expanded_to", "matches", b"matches", "message_id", b"message_id", "node_name", b"node_name", "origin", b"origin", "outcomes", b"outcomes", "queue_id", b"queue_id", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "relays_before", b"relays_before", "sender", b"sender", "size_bytes", b"size_bytes", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "events", b"events", "expanded_to", b"expanded_to", "given", b"given", "knows_sources", b"knows_sources", "matches", b"matches", "message_id", b"message_id", "node_name", b"node_name", "origin", b"origin", "outcomes", b"outcomes", "parent_id", b"parent_id", "queue_id", b"queue_id", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "relays_before", b"relays_before", "sender", b"sender", "size_bytes", b"size_bytes", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3335,6 +3420,7 @@ class MailOutcome(_message.Message):
     CAUSE_FIELD_NUMBER: _builtins.int
     RECIPIENT_COUNT_FIELD_NUMBER: _builtins.int
     NAMED_COUNT_FIELD_NUMBER: _builtins.int
+    DEPARTURE_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """waiting, held, delivered, complained, bounced, bounced-later, removed, refused,"""
     next_hop: _builtins.str
@@ -3362,6 +3448,8 @@ class MailOutcome(_message.Message):
     """also of those that `recipients_max` leaves out"""
     named_count: _builtins.int
     """so many of the recipients are named by the search; they come first"""
+    departure: _builtins.str
+    """of passed mail: "taken over" or "exported"; empty: it was sent to a node"""
     @_builtins.property
     def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """passed (to another node), expanded (by a list or an alias)"""
@@ -3384,10 +3472,11 @@ class MailOutcome(_message.Message):
         cause: _builtins.str = ...,
         recipient_count: _builtins.int = ...,
         named_count: _builtins.int = ...,
+        departure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "hop", b"hop", "may_be_lost", b"may_be_lost", "named_count", b"named_count", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipient_count", b"recipient_count", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "delay_s", b"delay_s", "departure", b"departure", "hop", b"hop", "may_be_lost", b"may_be_lost", "named_count", b"named_count", "next_attempt_at", b"next_attempt_at", "next_hop", b"next_hop", "node_name", b"node_name", "recipient_count", b"recipient_count", "recipients", b"recipients", "reply", b"reply", "report", b"report", "state", b"state", "status", b"status", "unverified", b"unverified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3407,6 +3496,8 @@ class MailEvent(_message.Message):
     REPLY_FIELD_NUMBER: _builtins.int
     READING_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    WORDS_FIELD_NUMBER: _builtins.int
+    RECIPIENTS_FIELD_NUMBER: _builtins.int
     at: _builtins.str
     """RFC 3339"""
     node_name: _builtins.str
@@ -3420,6 +3511,12 @@ class MailEvent(_message.Message):
     reading: _builtins.str
     """what a negative reply is about, such as "about recipient: user unknown" """
     detail: _builtins.str
+    words: _builtins.str
+    """as in HistoryNote"""
+    @_builtins.property
+    def recipients(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the first of those that it is about; empty: the whole message, or not known"""
+
     def __init__(
         self,
         *,
@@ -3431,10 +3528,12 @@ class MailEvent(_message.Message):
         reply: _builtins.str = ...,
         reading: _builtins.str = ...,
         detail: _builtins.str = ...,
+        words: _builtins.str = ...,
+        recipients: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "detail", b"detail", "event", b"event", "next_hop", b"next_hop", "node_name", b"node_name", "queue_id", b"queue_id", "reading", b"reading", "reply", b"reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "detail", b"detail", "event", b"event", "next_hop", b"next_hop", "node_name", b"node_name", "queue_id", b"queue_id", "reading", b"reading", "recipients", b"recipients", "reply", b"reply", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,6 @@ from dataclasses import replace
 from router.addresses import canonical_address
 from smtp_edge.core.dispatch.dsn.text import decode_xtext
 from smtp_edge.core.queue.entry import QueueEntry, RecipientResult
-from smtp_edge.core.queue.history_events import EXPANSION
 from smtp_edge.reply import Reply
 
 _UTF8_ESCAPE = re.compile(r"\\x\{(10[0-9A-F]{4}|[0-9A-F]{2,5})\}")
@@ -25,7 +24,7 @@ def conceal_targets(entry: QueueEntry, results: Sequence[RecipientResult]) -> li
     A recipient is a target if its ORCPT names another address. If the mail came directly from a client, that client has
     set ORCPT and knows both addresses, so nothing is concealed. Mail from a peer may have been forwarded by that peer.
     """
-    if not (entry.trace or entry.client.startswith(EXPANSION)):
+    if not (entry.trace or entry.parent_id):
         return list(results)
     concealed = (_conceal(result) for result in results)
     return list({(result.recipient, result.action, result.reply): result for result in concealed}.values())

@@ -23,7 +23,6 @@ from router.decision import OutcomeKind
 from router.reading import About, Reading, Stage
 from smtp_edge.base.smtp.address import parse_mailbox
 from smtp_edge.core.queue.entry import Claim
-from smtp_edge.core.queue.history_events import EXPANSION
 from smtp_edge.core.queue.wait import SINK_FAILURES_MAX
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Envelope, Recipient
@@ -142,7 +141,7 @@ def _describe(claim: Claim, content: Content, *, may_be_repeat: bool) -> Deliver
         narrowed(entry.envelope, delivery.recipients).with_origin(entry.written_by),
         entry.received_at,
         delivery.attempts,
-        entry.submitter.partition(" ")[0] if entry.client.startswith(EXPANSION) else entry.client,
+        entry.submitter.partition(" ")[0] if entry.parent_id else entry.client,
         content,
         entry.received_field,
         entry.original.trace_back() if entry.original else {},

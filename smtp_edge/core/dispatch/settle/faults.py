@@ -19,6 +19,7 @@ from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, Settle
 from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
+from smtp_edge.core.queue.notes import note_taken
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.wait import FAILURES_MAX, ROUTE_FAILURES_MAX, Hold, Holder, Wait
 
@@ -77,7 +78,10 @@ def _keep_result(settlement: Settlement, attempt: Attempt, reason: str, at: date
     accepted = {index for index, reply in enumerate(result.replies) if reply is not None and reply.positive}
     left = tuple(recipient for index, recipient in enumerate(recipients) if index not in accepted) + attempt.rest
     if left:
-        return replace(settlement, hop=hop.id, recipients=left if accepted else None)
+        addresses = [recipients[index].address for index in sorted(accepted)]
+        taken = (note_taken(at, hop.id, str(result.reply), addresses),) if accepted else ()
+        *earlier, last = settlement.notes
+        return replace(settlement, hop=hop.id, recipients=left if accepted else None, notes=(*earlier, *taken, last))
     reply = str(result.reply)
     note = HistoryNote(at, HistoryEvent.RELAYED, hop.id, reply, f"followed by an internal error: {reason}")
     return replace(

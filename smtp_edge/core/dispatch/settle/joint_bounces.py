@@ -30,7 +30,6 @@ from smtp_edge.core.queue.entry import (
     RecipientResult,
     Settlement,
 )
-from smtp_edge.core.queue.history_events import EXPANSION
 from smtp_edge.core.queue.restriction import Restriction
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import Wait
@@ -101,7 +100,7 @@ class JointBounces:
         if failures is None:
             await write(settlement)
             return
-        if claim.entry.client.startswith(EXPANSION):  # its bounce conceals the targets of aliases
+        if claim.entry.parent_id:  # its bounce conceals the targets of aliases
             failures.entry = claim.entry
         written = asyncio.Event()
         failures.writes.append(written)
@@ -140,7 +139,7 @@ class JointBounces:
     async def _open_failures(self, claim: Claim, *, has_failed: bool) -> Failures | None:
         """Return the failures that a delivery's failure joins, or None if it bounces by itself."""
         entry = claim.entry
-        first_id = entry.client.removeprefix(f"{EXPANSION} ") if entry.client.startswith(EXPANSION) else entry.queue_id
+        first_id = entry.parent_id or entry.queue_id
         key = entry.envelope.sender, first_id
         is_part = claim.is_part or first_id != entry.queue_id
         if is_part and key not in self._open and len(self._open) < MESSAGES_MAX:
@@ -158,7 +157,7 @@ class JointBounces:
             if await self._has_open_delivery(failures):
                 return True
             history = await self._context.store.history(failures.first_id)
-            expansions = {queue_id for note in history.notes for queue_id in note.expanded_to} if history else set()
+            expansions = {queue_id for note in history.notes for queue_id in note.facts.children} if history else set()
             if expansions <= failures.queue_ids:
                 return False
             failures.queue_ids |= expansions

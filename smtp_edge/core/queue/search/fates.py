@@ -6,7 +6,7 @@ the recipients with one fate.
 
     the recipients                          are told apart by
     still wait, for different replies       `Wait.own_replies`
-    have ended apart from their delivery    the lines of history that name them
+    have ended apart from their delivery    the rows of history that name them, from which they get their `Ending`
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,8 +15,16 @@ from typing import NamedTuple
 
 from router.value import replace
 from router.waiting import WaitReason
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote, MessageHistory, QueuedDelivery
-from smtp_edge.core.queue.history_events import HistoryEvent, RecipientsDetail
+from smtp_edge.core.queue.entry import (
+    DeliveryState,
+    Ending,
+    EndKind,
+    HistoryNote,
+    MessageHistory,
+    QueuedDelivery,
+    classify_handover,
+)
+from smtp_edge.core.queue.history_events import HistoryEvent
 from smtp_edge.core.queue.wait import OwnReply, Wait
 from smtp_edge.envelope import Recipient
 
@@ -26,6 +34,7 @@ ENDINGS = {
     HistoryEvent.EXPIRED: DeliveryState.EXPIRED,
 }
 """The events of the lines that name recipients who have ended, each with their state."""
+_FAILURES = {HistoryEvent.FAILED: EndKind.BOUNCED, HistoryEvent.EXPIRED: EndKind.EXPIRED}
 
 
 class RecipientStatus(NamedTuple):
@@ -33,7 +42,7 @@ class RecipientStatus(NamedTuple):
 
     delivery: QueuedDelivery
     """Their delivery, with only these recipients, and with their own state and reply."""
-    ending: HistoryNote | None = None
+    apart: HistoryNote | None = None
     """The first line of history that names them, if they have ended apart from their delivery."""
     has_unnamed: bool = False
     """True if further recipients have bounced alike, whom an earlier release has not named."""
@@ -79,48 +88,30 @@ def _recall_replies(delivery: QueuedDelivery, notes: Sequence[HistoryNote]) -> Q
     attempts = (note.at for note in reversed(notes) if note.event in (HistoryEvent.ATTEMPT, HistoryEvent.RELAYED))
     last_at = next(attempts, None)
     deferrals = (note for note in notes if note.at == last_at and note.event == HistoryEvent.DEFERRED)
-    lines = filter(None, (RecipientsDetail.read(note.detail) for note in deferrals))
-    own_replies = tuple(OwnReply(line.reply, line.addresses) for line in lines if line.copy == delivery.copy)
+    own = (note for note in deferrals if note.has_own_reply and note.facts.copy == delivery.copy)
+    own_replies = tuple(OwnReply(note.reply, note.facts.recipients) for note in own)
     return replace(delivery, wait=replace(delivery.wait, own_replies=own_replies)) if own_replies[1:] else delivery
 
 
 def _list_ended(history: MessageHistory) -> Iterator[RecipientStatus]:
-    """Yield a fate for each hop and reply with which lines of history have ended some recipients."""
-    groups: dict[tuple[HistoryEvent, str, str], tuple[HistoryNote, list[RecipientsDetail]]] = {}
+    """Yield a fate for each reply with which an attempt has ended some recipients apart from their delivery."""
+    groups: dict[tuple[HistoryEvent, datetime, int | None, str, str], list[HistoryNote]] = {}
     for note in history.notes:
-        if note.event in ENDINGS and (line := read_recipients(note)):
-            groups.setdefault((note.event, note.hop, line.reply), (note, []))[1].append(line)
+        if note.event in ENDINGS and note.has_own_reply:
+            groups.setdefault((note.event, note.at, note.facts.copy, note.hop, note.reply), []).append(note)
     if not groups:
         return
-    deliveries = {recipient.address: delivery for delivery in history.deliveries for recipient in delivery.recipients}
-    for (event, hop, reply), (note, lines) in groups.items():
-        addresses = [address for line in lines for address in line.addresses]
-        own = deliveries.get(addresses[0]) if addresses else None
+    classes = {delivery.copy: delivery.class_id for delivery in history.deliveries}
+    for (event, at, copy, hop, reply), notes in groups.items():
         delivery = QueuedDelivery(
             queue_id=history.entry.queue_id,
-            copy=own.copy if own else lines[0].copy,
-            class_id=own.class_id if own else "",
-            recipients=tuple(map(Recipient, addresses)),
+            copy=copy or 0,
+            class_id=classes.get(copy, "") if copy is not None else "",
+            recipients=tuple(Recipient(address) for note in notes for address in note.facts.recipients),
             state=ENDINGS[event],
             last_hop=hop,
             wait=Wait(WaitReason.ANSWERED, reply),
+            ending=Ending(_FAILURES.get(event) or classify_handover(hop), at),
         )
-        yield RecipientStatus(
-            delivery, note, event == HistoryEvent.FAILED and any(line.unnamed_count for line in lines)
-        )
-
-
-def read_recipients(note: HistoryNote) -> RecipientsDetail | None:
-    """Return the recipients that a line of history names, with their reply, or None if it names none."""
-    if note.event == HistoryEvent.TAKEN:
-        return RecipientsDetail(0, tuple(note.taken), 0, note.reply)
-    return RecipientsDetail.read(note.detail)
-
-
-def list_divided_attempts(notes: Sequence[HistoryNote]) -> dict[tuple[datetime, str], list[RecipientsDetail]]:
-    """Return the lines of each attempt whose recipients have got different replies, by its time and hop."""
-    attempts: dict[tuple[datetime, str], list[RecipientsDetail]] = {}
-    for note in notes:
-        if line := RecipientsDetail.read(note.detail):
-            attempts.setdefault((note.at, note.hop), []).append(line)
-    return attempts
+        has_unnamed = event == HistoryEvent.FAILED and any(note.facts.unnamed_count for note in notes)
+        yield RecipientStatus(delivery, notes[0], has_unnamed)

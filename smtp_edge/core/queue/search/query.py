@@ -124,6 +124,11 @@ def _list_recipients(mail: Sequence[Searchable]) -> list[str]:
     return [str(packed[0]) for item in mail for packed in item.recipients if packed] + given
 
 
+def list_aliases(mail: Sequence[Searchable]) -> list[str]:
+    """Return the addresses from which the recipients of these messages came, by which `queue` selects them too."""
+    return _spell([address for item in mail if item.original for address, _ in item.original.recipients])
+
+
 def _list_replies(mail: Sequence[Searchable]) -> list[str]:
     """Return the replies that these messages got, in lower case, followed by each of their words."""
     replies = [fold_text(reply) for item in mail for reply in item.replies]

@@ -1,6 +1,6 @@
 """Says which recipients of a message a search names, so that their own fates are shown. This module does no I/O."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from smtp_edge.core.queue.search.query import (
@@ -54,6 +54,12 @@ class SearchedRecipients:
             return set()
         given = facts.original.trace_back() if facts.original else {}
         return self.select(facts.sender, (str(packed[0]) for packed in facts.recipients if packed), given)
+
+
+def list_targets(facts: Searchable, given: Container[str]) -> set[str]:
+    """Return the recipients of a stored message that came from some of the client's addresses."""
+    pairs = facts.original.recipients if facts.original else ()
+    return {address for source, addresses in pairs if source in given for address in addresses}
 
 
 def suggest_tags(word: str) -> str:

@@ -1,7 +1,8 @@
 """Selects the recipients of queued mail by id, class, address, sender, login, client, state, hold and age.
 
 A recipient must meet one condition of each kind that is given: `--domain a.example --domain b.example --older 1h`
-selects mail to either domain that is an hour old. A delivery is selected if one of its recipients is.
+selects mail to either domain that is an hour old. A delivery is selected if one of its recipients is. The address
+of an alias or a list selects the recipients that came from it.
 `Selection.where` narrows the search in SQL, and `Selection.matches` makes the exact decision.
 """
 
@@ -78,6 +79,8 @@ class Selection:
     """The messages whose unreadable deliveries belong to the plan too."""
     only_mail: bool = False
     """Leaves out the entries with delivery events."""
+    only_untraced: bool = False
+    """Selects only mail to the targets of aliases that does not say from which alias each came."""
     end_id: str = END
     """Selects mail whose queue id is below this one."""
 
@@ -90,6 +93,11 @@ class Selection:
     def names_recipients(self) -> bool:
         """True if the selection may cover only some of the recipients of a delivery."""
         return bool(self.domains or self.recipients or self.planned)
+
+    @property
+    def addresses(self) -> list[str]:
+        """The whole addresses among `recipients`, each of which may be an alias."""
+        return [wanted for wanted in self.recipients if not wanted.startswith("@")]
 
     def matches(self, claim: Claim) -> bool:
         """Return True if a delivery that the SQL from `where` has found really meets the conditions."""
@@ -106,13 +114,15 @@ class Selection:
     def has_sender(self, address: str) -> bool:
         return not self.senders or any(_matches_address(address, wanted) for wanted in self.senders)
 
-    def has_recipient(self, key: Key, address: str) -> bool:
-        """Return True if the conditions on recipients hold for one recipient of a delivery."""
+    def has_recipient(self, key: Key, address: str, sources: Sequence[str] = ()) -> bool:
+        """Return True if the conditions on recipients hold for a recipient that came from the addresses `sources`."""
         queue_id, copy = key
         if self.planned is not None and not (queue_id in self.planned and self.planned[queue_id].has(copy, address)):
             return False
         if self.domains and not self._has_domain(address):
             return False
+        if any(_matches_address(source, wanted) for source in sources for wanted in self.addresses):
+            return True
         return not self.recipients or any(_matches_address(address, wanted) for wanted in self.recipients)
 
     def divide(self, claim: Claim) -> tuple[tuple[Recipient, ...], tuple[Recipient, ...]]:
@@ -121,8 +131,11 @@ class Selection:
             return claim.delivery.recipients, ()
         selected: list[Recipient] = []
         others: list[Recipient] = []
+        original = claim.entry.original
+        sources = original.trace_back() if original and self.recipients else {}
         for recipient in claim.delivery.recipients:
-            (selected if self.has_recipient(claim.key, recipient.address) else others).append(recipient)
+            is_selected = self.has_recipient(claim.key, recipient.address, sources.get(recipient.address, ()))
+            (selected if is_selected else others).append(recipient)
         return tuple(selected), tuple(others)
 
     def narrow(self, claim: Claim) -> Claim:
@@ -135,10 +148,10 @@ class Selection:
         selected = map(canonical_domain, self.domains)
         return any(domain == wanted or (wanted[:1] == "." and domain.endswith(wanted)) for wanted in selected)
 
-    def where(self) -> tuple[str, list[Any]]:
+    def where(self, with_targets: Sequence[str] = ()) -> tuple[str, list[Any]]:
         """Build an SQL condition on `delivery d`, with its values. The caller selects the `queue_ids`.
 
-        It may select too much, but misses nothing.
+        It may select too much, but misses nothing. `with_targets` are the messages that `where_source` has found.
         """
         parts: list[str] = [_one_of("d.state", self.states or UNFINISHED)]
         values: list[Any] = [state.value for state in self.states or UNFINISHED]
@@ -162,7 +175,16 @@ class Selection:
             parts.append("d.received_at > ?")
             values.append(to_us(self.after_at))
         addresses, patterns = _match_patterns("d.recipients", self._list_recipient_patterns())
-        return " AND ".join([*parts, *addresses]), [*values, *patterns]
+        if with_targets:
+            addresses = [f"({' AND '.join(addresses)} OR {_one_of('d.queue_id', tuple(with_targets))})"]
+        return " AND ".join([*parts, *addresses]), [*values, *patterns, *with_targets]
+
+    def where_source(self) -> tuple[str, list[str]]:
+        """Build an SQL condition on `entry`, with its values, that recipients may have come from one of `addresses`."""
+        sources = [f'%["{_quoted(canonical_address(address))}",[%' for address in self.addresses]
+        patterns = [f'%"original":{pattern}' for pattern in (*sources, *_OTHER_SPELLINGS)]
+        (condition,), values = _match_patterns("document", iter([patterns]))
+        return condition, values
 
     def where_entry(self) -> tuple[str, list[str]]:
         """Build the further SQL condition on the table `entry`, with its values. It is empty if there is none."""

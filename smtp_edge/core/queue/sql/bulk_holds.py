@@ -12,11 +12,12 @@ from smtp_edge.config.own_classes import EVENTS_CLASS
 from smtp_edge.core.queue.entry import HistoryNote, Key
 from smtp_edge.core.queue.search.selection import SearchPosition, Selection
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import build_note_row
 from smtp_edge.core.queue.sql.schema.rows import CLAIMED, HELD, QUEUED, Row, match_keys, split_rows
 from smtp_edge.core.queue.sql.schema.totals import SECOND_US, TotalsChange, TotalsChanges
 from smtp_edge.core.queue.sql.schema.wait_rows import RECORD_NAMES, SET_WAIT, UNREADABLE, decode_record, encode_wait
 from smtp_edge.core.queue.sql.search import build_window
-from smtp_edge.core.queue.sql.writing.insert import INSERT_NOTE, build_note_row, insert_all
+from smtp_edge.core.queue.sql.writing.insert import INSERT_NOTE, insert_all
 from smtp_edge.core.queue.wait import Wait
 
 ChangeHolds = Callable[[Wait], Wait | None]
@@ -56,8 +57,8 @@ def change_holds(
         if row[0] not in spared:
             by_record[tuple(row[3:])].append(row)
     changed = sorted(key for alike in by_record.values() for key in _change_alike(connection, totals, change, alike))
-    _, *note_columns = build_note_row("", note)
-    insert_all(connection, INSERT_NOTE, [(queue_id, *note_columns) for queue_id, _ in changed])
+    columns = {copy: build_note_row("", note, copy)[1:] for copy in {copy for _, copy in changed}}
+    insert_all(connection, INSERT_NOTE, [(queue_id, *columns[copy]) for queue_id, copy in changed])
     left = sorted({(row[0], row[1]) for row in rows}.difference(changed))
     return ChangedHolds(changed, left, SearchPosition(*rows[-1][:2]) if len(rows) == limit else window.after)
 

@@ -24,6 +24,7 @@ from smtp_edge.core.queue.entry import HistoryNote, QueuedDelivery, QueueEntry
 from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_COLUMNS, TEXT_COLUMNS
 from smtp_edge.core.queue.sql.schema.rows import (
     CORRUPT,
     DELIVERY_DEFAULTS,
@@ -143,9 +144,10 @@ class Salvage:
             if row.queue_id not in known:
                 known.add(row.queue_id)
                 self._take(row, bodies.pop(row.queue_id, None))
-        for rowid, queue_id, *columns in read_rows(self._old, "note", "queue_id, at, event, hop, reply, detail"):
+        note_columns = f"{TEXT_COLUMNS}, {_select_facts(self._old)}"
+        for rowid, queue_id, *columns in read_rows(self._old, "note", note_columns):
             if queue_id in known:
-                self._insert("note (rowid, queue_id, at, event, hop, reply, detail)", (rowid, queue_id, *columns))
+                self._insert(f"note (rowid, {NOTE_COLUMNS})", (rowid, queue_id, *columns))
         self._keep_strays(bodies, known)
         self._report.holes = not is_whole(self._old, "entry", "document")
 
@@ -283,6 +285,15 @@ class Salvage:
         except sqlite3.IntegrityError:
             return False
         return True
+
+
+def _select_facts(connection: sqlite3.Connection) -> str:
+    """Return the SQL for the column `facts`, which the history of 0.14.0 lacks."""
+    try:
+        connection.execute("SELECT facts FROM note LIMIT 0")
+    except sqlite3.Error:
+        return "NULL"
+    return "facts"
 
 
 def _select_column(old: sqlite3.Connection, name: str) -> str:

@@ -129,7 +129,7 @@ function showLabel(link, memory) {
   return button(
     [h("b", link.to_relay && "to ", link.to), h("span.rate", rate),
       h("span.scores", { class: !words && link.tone }, words || scores),
-      load && h("span.load", { class: (link.is_full || link.is_reserve) && "marked" }, load)],
+      load && h("span.load", { class: (link.is_full || (link.is_reserve && link.mps > 0)) && "marked" }, load)],
     () => toggle(memory, "link", idOf(link)),
     { key: link.hop, class: `label ${lookOf(link)}`, "data-end": idOf(link), title: `${link.from} to ${link.to}`,
       "aria-label": `${link.from} to ${link.to} ${rate} ${words || scores} ${load}`,

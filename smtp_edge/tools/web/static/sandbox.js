@@ -84,7 +84,7 @@ export function showSandbox() {
   const oninput = event => {
     choice.to = event.target.value;
   };
-  return card("Sandbox", [isBusy ? "One moment …" : "No mail leaves this machine.", button("Reset", reset)],
+  return card("Sandbox", [isBusy ? "One moment …" : "No mail leaves this machine. Reset also empties Outages and Charts.", button("Reset", reset)],
     h("div.filters.padded",
       h("label.wide", "Recipient", h("input", { value: choice.to, oninput, disabled: Boolean(sending) })),
       sending ? button("Stop mail", () => stopMail()) : button("Send mail", sendMail, { class: "primary" }),

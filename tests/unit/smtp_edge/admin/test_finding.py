@@ -25,6 +25,8 @@ from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry, Settlement
 from smtp_edge.core.queue.history_events import AdoptionDetail, ExpansionDetail, NoticeDetail, RecipientsDetail
+from smtp_edge.core.queue.notes import note_adoption, note_expansion
+from smtp_edge.core.queue.old_rows import read_note
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sql.writing.adoption import decode_data
@@ -90,7 +92,7 @@ def arrive(served: Served, *addresses: str, before: NewEntry | None = None, clie
     (claim,) = served.run(served.view.store.put(new)).claims
     if end:
         end.setdefault("notes", (HistoryNote(now, "relayed", end["hop"], end["reply"]),))
-        settlement = build_end(claim, **end)
+        settlement = build_end(claim, **end | {"notes": tuple(map(read_note, end["notes"]))})
         served.run(served.view.store.settle([settlement]))
         served.view.store.tally.add_settled(claim, settlement, now)
     return new
@@ -186,11 +188,7 @@ def test_a_takeover_is_one_message_whose_early_events_stay_with_the_former_owner
     new = arrive(two.a, "ann@example.net", state=DeliveryState.DEFERRED, hop="host:up", reply="451", notes=(attempt,))
     (copy,) = two.a.run(two.a.view.store.read_messages("", 1))
     later = now + timedelta(seconds=1)
-    two.b.run(
-        two.b.view.store.adopt(
-            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a")))
-        )
-    )
+    two.b.run(two.b.view.store.adopt([(copy, decode_data(copy))], note_adoption(later, AdoptionDetail("relay-a"))))
     given_up = HistoryNote(later + timedelta(seconds=1), "moved", detail="taken over by relay-b")
     two.a.run(two.a.view.store.give_up({new.entry.queue_id: 1}, given_up))
     expected = [("relay-a", "accepted"), ("relay-a", "attempt"), ("relay-b", "adopted"), ("relay-a", "moved")]
@@ -219,11 +217,7 @@ def test_a_recipient_that_ended_before_a_takeover_is_listed_once_at_the_former_o
     two.a.run(two.a.view.store.settle([replace(end, recipients=claim.delivery.recipients[1:])]))
     (copy,) = two.a.run(two.a.view.store.read_messages("", 1))
     later = now + timedelta(seconds=1)
-    two.b.run(
-        two.b.view.store.adopt(
-            [(copy, decode_data(copy))], HistoryNote(later, "adopted", detail=str(AdoptionDetail("relay-a")))
-        )
-    )
+    two.b.run(two.b.view.store.adopt([(copy, decode_data(copy))], note_adoption(later, AdoptionDetail("relay-a"))))
     two.a.run(two.a.view.store.give_up({new.entry.queue_id: 1}, HistoryNote(later, "moved", detail="taken over by b")))
     for two.dead in ("", "a"):
         (message,) = find_mail(two, pb.MailFilter()).messages
@@ -244,7 +238,7 @@ def test_mail_to_an_alias_has_the_fate_of_its_targets_at_any_relay(two: TwoNodes
     client = f"expansion of {alias.entry.queue_id}"
     targets = arrive(two.a, "ann@y.test", client=client, hop=f"peer:{PEER}", reply="250 Ok; backlog default=0")
     arrive(two.b, "ann@y.test", before=targets, state=DeliveryState.FAILED, hop="host:up", reply="550 no", notes=())
-    note = HistoryNote(now, "expanded", detail=str(ExpansionDetail("by aliases", 1, (targets.entry.queue_id,))))
+    note = note_expansion(now, ExpansionDetail("by aliases", 1, (targets.entry.queue_id,)))
     two.a.run(two.a.view.store.settle([build_end(claim, hop="", reply="expanded to 1 recipients", notes=(note,))]))
     (message,) = find_mail(two, pb.MailFilter(**wanted), with_events=True).messages
     assert (message.id, message.status, message.mixed) == (alias.entry.queue_id, "bounced", False)
@@ -264,7 +258,7 @@ def test_a_page_may_end_between_a_message_and_the_targets_of_its_alias(two: TwoN
     new = replace(new, entry=replace(new.entry, global_id=f"{node_id}/{new.entry.queue_id}", trace=()))
     (claim,) = two.a.run(two.a.view.store.put(new)).claims
     targets = arrive(two.a, "ann@y.test", client=f"expansion of {new.entry.queue_id}", hop="host:up", reply="250 ok")
-    note = HistoryNote(now, "expanded", detail=str(ExpansionDetail("by aliases", 1, (targets.entry.queue_id,))))
+    note = note_expansion(now, ExpansionDetail("by aliases", 1, (targets.entry.queue_id,)))
     notes = (note, HistoryNote(now, "relayed", "host:up", "250 ok"))
     two.a.run(two.a.view.store.settle([build_end(claim, hop="host:up", reply="250 ok", notes=notes)]))
     first_page = find_mail(two, pb.MailFilter(exits=["up"]), limit=1)
@@ -295,6 +289,8 @@ def test_a_timeline_explains_partial_results_and_bounces(served: Served) -> None
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 ok", notes=notes)
     (message,) = find_mail(TwoNodes(served, served), pb.MailFilter(words=["bob@x.test"]), with_events=True).messages
     assert list(message.first.recipients) == ["bob@x.test", "ann@x.test"]
+    assert [event.event for event in message.timeline] == ["accepted", "failed"]
+    (message,) = find_mail(TwoNodes(served, served), pb.MailFilter(), with_events=True).messages
     assert [(event.event, event.detail) for event in message.timeline[2:]] == [
         ("failed", "for bob@x.test: 550 unknown"),
         ("bounced", "the bounce to the sender has the id 10bURay217nnSOgz"),
@@ -550,11 +546,10 @@ def test_mail_that_was_delivered_at_once_has_a_timeline_only_by_its_id(served: S
 
 @pytest.mark.parametrize(("address", "ending"), [("ann", "11:00:00.000Z: 250 one"), ("bob", "11:01:00.000Z: 250 two")])
 def test_why_gives_each_part_of_a_message_its_own_time(served: Served, address: str, ending: str) -> None:
-    first, second, third = (NOW + timedelta(minutes=count) for count in range(3))
+    first, second = (NOW + timedelta(minutes=count) for count in range(2))
     notes = (
         HistoryNote(first, "taken", "host:up", "250 one", "ann@x.test"),
         HistoryNote(second, "relayed", "host:up", "250 two"),
-        HistoryNote(third, "relayed", "host:up", "250 three"),
     )
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 two", notes=notes)
     assert f"relayed to smart host up at 2026-03-04T{ending}" in show(served, "why", f"{address}@x.test")

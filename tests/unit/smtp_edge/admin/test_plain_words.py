@@ -1,17 +1,16 @@
 """People are not shown the terms and tables that only programs need."""
 
+from smtp_edge.admin.responses.convert import word_attempt
 from smtp_edge.admin.wording import reword_found, reword_routing
 from smtp_edge.cli.watch.routing import show_routes
 from smtp_edge.cli.watch.what_if import show_what_if
-from smtp_edge.core.queue.history_events import AttemptDetail
+from smtp_edge.core.queue.entry import EPOCH_AT, HistoryNote, NoteFacts
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 
 def test_a_refusal_in_unknown_words_is_described():
-    detail = str(AttemptDetail("message-refused", "a:25"))
-    message = pb.FoundMessage(
-        timeline=[pb.MailEvent(event="attempt", reading="about unknown: code 451", detail=detail)]
-    )
+    words = word_attempt(HistoryNote(EPOCH_AT, "attempt", detail="a:25", facts=NoteFacts(outcome="message-refused")))
+    message = pb.FoundMessage(timeline=[pb.MailEvent(event="attempt", reading="about unknown: code 451", words=words)])
     reword_found(message)
     (event,) = message.timeline
     assert (event.reading, event.detail) == ("the reply names no known cause", "the message was refused, a:25")

@@ -22,13 +22,13 @@ from router.class_ids import DIRECT_PREFIX, MX_VIA
 from smtp_edge.core.queue.entry import HistoryNote, to_us
 from smtp_edge.core.queue.history_events import (
     HistoryEvent,
-    RecipientsDetail,
 )
 from smtp_edge.core.queue.late_outcomes import Later, list_events
-from smtp_edge.core.queue.search.query import AttemptFilter, Field, Query, Searchable, Status, list_values
+from smtp_edge.core.queue.search.query import AttemptFilter, Field, Query, Searchable, Status, list_aliases, list_values
 from smtp_edge.core.queue.search.selection import END
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, build_containment, fetch, fetch_texts, join_words
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import decode_reply
 from smtp_edge.core.queue.sql.schema.rows import CLAIMED, CORRUPT, DEFERRED, FINAL_STATES, HELD, QUEUED, RELAYED
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
 from smtp_edge.core.queue.sql.writing.changes import Change
@@ -274,6 +274,7 @@ def read_block(connection: Connection, span: Span) -> ReplaceBlock | None:
     # The words of a reply are parts of it, and are not repeated.
     replies = [reply.lower() for _, reply in (*deliveries, *parts)]
     words = [replies if field is Field.REPLY else list_values(field, mail) for field in Field]
+    words[list(Field).index(Field.RECIPIENT)] += list_aliases(mail)
     return ReplaceBlock(block, len(mail), len(undelivered), [join_words(each) for each in (sorted(endings), *words)])
 
 
@@ -287,9 +288,8 @@ def _collect_endings(states: set[str], events: set[str]) -> set[str]:
 
 def fetch_own_replies(connection: Connection, span: Span) -> list[tuple[str, str]]:
     """Return the queue id and the reply for each line of history about only some recipients of a delivery."""
-    rows = fetch_texts(connection, "queue_id, reply, detail", f"note WHERE {IN_SPAN} AND event IN ({_OF_SOME})", span)
-    lines = ((queue_id, reply, RecipientsDetail.read(detail)) for queue_id, reply, detail in rows)
-    return [(queue_id, line.reply if line else reply) for queue_id, reply, line in lines]
+    rows = fetch(connection, "queue_id, reply, detail", f"note WHERE {IN_SPAN} AND event IN ({_OF_SOME})", span)
+    return [(queue_id, decode_reply(reply, detail)) for queue_id, reply, detail in rows]
 
 
 def add_late_notes(connection: Connection, _totals: TotalsChanges, notes: Sequence[tuple[str, HistoryNote]]) -> None:

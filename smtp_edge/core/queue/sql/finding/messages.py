@@ -29,6 +29,7 @@ from smtp_edge.core.queue.sql.finding.index import (
 )
 from smtp_edge.core.queue.sql.finding.tables import IN_SPAN, fetch, fetch_texts
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import decode_history
 from smtp_edge.core.queue.sql.schema.rows import (
     CORRUPT,
     DELIVERY_COLUMNS,
@@ -120,7 +121,9 @@ def _load(connection: Connection, queue_ids: Sequence[str]) -> list[FoundMail]:
         where = f"WHERE queue_id IN ({', '.join('?' * len(some))})"
         entries = {row[0]: row for row in fetch(connection, ENTRY_COLUMNS, f"entry e {where}", some)}
         deliveries = _group(fetch(connection, DELIVERY_COLUMNS, f"delivery d {where}", some))
-        notes = _group(fetch(connection, "queue_id, at, rowid, event, hop, reply, detail", f"note {where}", some))
+        notes = _group(
+            fetch(connection, "queue_id, at, rowid, event, hop, reply, detail, facts", f"note {where}", some)
+        )
         for queue_id in filter(entries.__contains__, some):
             try:
                 messages.append(_decode(entries[queue_id], deliveries[queue_id], notes[queue_id]))
@@ -147,9 +150,9 @@ def _decode(entry: Row, deliveries: list[Row], notes: list[Row]) -> FoundMail:
     decoded = tuple(map(decode_delivery, rows))
     queue_id, global_id, *_, document = entry
     facts = decode_searchable(queue_id, global_id, document)
-    in_order = sorted((at_us, rowid, texts) for _, at_us, rowid, *texts in notes)
-    history = (HistoryNote(from_us(at_us), HistoryEvent(event), *texts) for at_us, _, (event, *texts) in in_order)
-    mail = FoundMail(queue_id, facts, decode_entry(entry, None, Path), decoded, tuple(history))
+    in_order = sorted(notes, key=lambda row: (row[1], row[2]))
+    history = decode_history(decoded, [(at_us, *rest) for _, at_us, _, *rest in in_order])
+    mail = FoundMail(queue_id, facts, decode_entry(entry, None, Path), *history)
     facts.replies = replies + tuple(note.reply for note in mail.notes if note.event == HistoryEvent.PART)
     if len(facts.recipients) > 1:
         facts.replies += tuple(fate.delivery.wait.reply for fate in list_fates(mail.history))

@@ -4,7 +4,7 @@
     body       its mail data (only the header if the data is spooled), removed when all its deliveries are final
     delivery   one per destination class; `token` is the fencing token, `claimed_by` the process that claimed it;
                `wait_rows.py` describes the columns that say why it waits
-    note       lines of history
+    note       the history (`note_rows.py`)
 
 Times are microseconds since 1970. Fields that are only read together (envelope, trace, Received) are one JSON document,
 so that a new field needs no new column. A row that cannot be decoded raises CorruptRow.
@@ -22,6 +22,7 @@ import msgspec
 from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.headers.message_id import find_message_id
+from smtp_edge.core.queue import old_rows
 from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry, imply_origin
 from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Origin, Original, Recipient
@@ -89,6 +90,10 @@ ALTER TABLE delivery ADD COLUMN holds TEXT NOT NULL DEFAULT '';
 ALTER TABLE delivery ADD COLUMN wait TEXT NOT NULL DEFAULT '';
 ALTER TABLE delivery ADD COLUMN checksum INTEGER NOT NULL DEFAULT 0
 """,
+    "ending": """
+ALTER TABLE delivery ADD COLUMN ending TEXT NOT NULL DEFAULT '';
+ALTER TABLE note ADD COLUMN facts TEXT
+""",
 }
 """The statements that complete `SCHEMA`. Each group runs when a queue without the column in its key is opened.
 
@@ -106,7 +111,7 @@ CREATE INDEX IF NOT EXISTS {AGE_INDEX_NAME} ON delivery (priority, class_id, lan
 class DeliveryRow(msgspec.Struct, gc=False):
     """The columns of the table `delivery` in their order. Statements take their lists of columns from here.
 
-    Those with a default are missing in the tables, copies and export files of releases before 0.2.0.
+    Those with a default are missing in the tables, copies and export files of some earlier releases.
     """
 
     queue_id: str
@@ -132,6 +137,7 @@ class DeliveryRow(msgspec.Struct, gc=False):
     holds: str = ""
     wait: str = ""
     checksum: int = 0
+    ending: str = ""
 
     @property
     def key(self) -> Key:
@@ -224,7 +230,7 @@ def to_json(value: object) -> str:
     return text.replace("\x7f", "\\u007f")
 
 
-def _from_json[T](text: str, decoder: msgspec.json.Decoder[T]) -> T:
+def from_json[T](text: str, decoder: msgspec.json.Decoder[T]) -> T:
     """Decode what `to_json` has written. Raises ValueError, TypeError or RecursionError."""
     try:
         return decoder.decode(text)
@@ -258,6 +264,7 @@ class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     is_unedited: bool = False
     written_by: Origin | None = None
     """The origin, unless the fields above imply it."""
+    parent_id: str = ""
 
 
 class _StoredDocument(_Document):
@@ -308,6 +315,7 @@ def encode_entry(entry: QueueEntry) -> str:
             entry.generation,
             entry.is_unedited,
             None if origin == implied else origin,
+            entry.parent_id,
         )
     )
 
@@ -324,7 +332,7 @@ def encode_recipients(recipients: Sequence[Recipient]) -> str:
 def decode_recipients(text: str) -> tuple[Recipient, ...]:
     """Decode the column `recipients` of a delivery. Raises CorruptRow."""
     try:
-        return _unpack_recipients(_from_json(text, _RECIPIENTS))
+        return _unpack_recipients(from_json(text, _RECIPIENTS))
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"recipients: {describe_error(error)}") from error
 
@@ -343,7 +351,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
     """Decode an entry from its row. Without `body` the mail data is empty, but has its true size. Raises CorruptRow."""
     queue_id, global_id, received_at, expires_at, size_bytes, spooled, document = row
     try:
-        fields = _from_json(document, _DOCUMENT)
+        fields = from_json(document, _DOCUMENT)
         has_events = fields.body_type == EVENTS_BODY_TYPE
         envelope = Envelope(
             sender=fields.sender,
@@ -372,6 +380,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             original=fields.original,
             generation=fields.generation,
             is_unedited=fields.is_unedited,
+            parent_id=fields.parent_id or old_rows.read_parent_id(fields.client),
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error
@@ -379,7 +388,7 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
 
 def _imply_origin(fields: _Document) -> Origin:
     """Return the origin of a document that states none."""
-    if fields.client.endswith(" for a stranger"):  # so 0.13.0 and earlier marked a stranger's text in a sink's mail
+    if old_rows.has_strangers_text(fields.client):
         return Origin(fields.sender, stranger=True, stranger_wrote_from=True)
     return imply_origin(fields.sender, fields.first_client or f" {fields.user}", fields.stranger, fields.selected)
 

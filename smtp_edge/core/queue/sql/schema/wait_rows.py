@@ -7,6 +7,8 @@
     last_reply   derived from it, for searches (`wait_text.py`)
     checksum     of `last_reply`
 
+The column `ending` has the kind, the time and the order of a delivery's `Ending`, separated by blanks.
+
 Release 0.1.0 changes only `last_reply` and the state. The checksum then no longer fits, and the text decides.
 """
 
@@ -23,7 +25,7 @@ from router.priority import Priority
 from router.value import replace
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.error_text import describe_error
-from smtp_edge.core.queue.entry import DeliveryState, QueuedDelivery, Settlement
+from smtp_edge.core.queue.entry import DeliveryState, Ending, EndKind, QueuedDelivery, Settlement, to_us
 from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
@@ -99,6 +101,28 @@ def encode_outcome(end: Settlement) -> WaitColumns | None:
     return encode_wait(end.wait) if end.wait is not None else None
 
 
+def encode_end(end: Settlement, at_us: int) -> str:
+    """Encode the column `ending`, which is empty while a delivery waits. It has the time of the last note."""
+    if end.state not in FINAL_STATES:
+        return ""
+    text = write_ending(end.classify_end(), to_us(end.notes[-1].at) if end.notes else at_us)
+    return f"{text} {_clean(end.ordered_by)}" if end.ordered_by else text
+
+
+def write_ending(kind: EndKind, at_us: int) -> str:
+    """Encode the column `ending` for a delivery that no order has ended."""
+    return f"{kind} {at_us}"
+
+
+def _decode_end(text: str) -> Ending | None:
+    """Decode the column `ending`. Return None if it is empty or damaged, or has a kind of a later release."""
+    try:
+        kind, at_us, *order = text.split(" ", 2)
+        return Ending(EndKind(kind), from_us(int(at_us)), *order)
+    except UNREADABLE:
+        return None
+
+
 def decode_holds(text: str) -> tuple[Hold, ...]:
     """Decode the column `holds`. Raises ValueError or TypeError."""
     return tuple(Hold(Holder(holder), name, words) for holder, name, words in json.loads(text)) if text else ()
@@ -152,6 +176,7 @@ def decode_delivery(row: DeliveryRow) -> QueuedDelivery:
             priority=Priority(row.priority),
             lane=row.lane,
             policy=decode_policy(row.policy) if row.policy else ANY_WAY,
+            ending=_decode_end(row.ending) if row.ending else None,
         )
     except UNREADABLE as error:
         raise CorruptRow(f"delivery {row.queue_id}/{row.copy}: {describe_error(error)}") from error

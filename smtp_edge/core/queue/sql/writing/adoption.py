@@ -12,11 +12,12 @@ from typing import Any, ClassVar
 
 from router.priority import WEIGHTS
 from router.waiting import WaitReason
-from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
+from smtp_edge.core.queue.entry import DeliveryState, EndKind, HistoryNote, to_us
 from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_COLUMNS, TEXT_COLUMNS, build_note_row
 from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
     DELIVERY_DEFAULTS,
@@ -33,17 +34,15 @@ from smtp_edge.core.queue.sql.schema.rows import (
     split_rows,
 )
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
-from smtp_edge.core.queue.sql.schema.wait_rows import SET_WAIT, encode_ending, upgrade_messages
+from smtp_edge.core.queue.sql.schema.wait_rows import SET_WAIT, encode_ending, upgrade_messages, write_ending
 from smtp_edge.core.queue.sql.writing.changes import Change
 from smtp_edge.core.queue.sql.writing.custody import read_custody, set_adoptions
 from smtp_edge.core.queue.sql.writing.insert import (
     ENTRY_COLUMNS,
     INSERT_NOTE,
-    NOTE_COLUMNS,
     NewRows,
     accept_key,
     add_note,
-    build_note_row,
     find_transfers,
     insert_all,
     release_older_keys,
@@ -157,14 +156,17 @@ class AddMessages(Change[frozenset[str]]):
             in_use.add(message["entry"]["accept_key"])
             rows.bodies.append((queue_id, *encode_body(data)))
             totals.add_entry(data)
-            notes += [[note[name] for name in NOTE_COLUMNS.split(", ")] for note in message["note"]]
+            notes += map(_build_adopted_note, message["note"])
             notes.append(build_note_row(queue_id, self.note))
             for item in message["delivery"]:
                 delivery = _give_back(item)
                 if received_as := _find_received_as(item, elsewhere):
                     delivery |= {"state": DeliveryState.RELAYED.value, "due_at": None, "in_doubt_hop": ""}
-                    text = f"was received before as {received_as}"
-                    notes.append(build_note_row(queue_id, HistoryNote(self.note.at, HistoryEvent.RELAYED, detail=text)))
+                    delivery["ending"] = write_ending(EndKind.PASSED, to_us(self.note.at))
+                    passed = HistoryNote(
+                        self.note.at, HistoryEvent.RELAYED, detail=f"was received before as {received_as}"
+                    )
+                    notes.append(build_note_row(queue_id, passed, delivery["copy"]))
                     may_be_finished.append(queue_id)
                 rows.deliveries.append([delivery[name] for name in DELIVERY_NAMES.split(", ")])
                 totals.add(delivery["class_id"], delivery["received_at"], "", delivery["state"])
@@ -217,6 +219,11 @@ def _build_adopted_row(message: Message, data: MailData, keys_in_use: Container[
     entry["spool"] = data.path.name if data.path is not None else None
     entry["document"] = set_adoptions(entry["document"], count_adoptions(message) + 1)
     return [entry[name] for name in ENTRY_COLUMNS.split(", ")]
+
+
+def _build_adopted_note(note: Mapping[str, Any]) -> Row:
+    """Return a row of history from another queue, whose release may lack the column `facts`."""
+    return [*(note[name] for name in TEXT_COLUMNS.split(", ")), note.get("facts")]
 
 
 def _find_received_as(delivery: Mapping[str, Any], received: Mapping[str, str]) -> str | None:
@@ -299,6 +306,7 @@ class GiveUp(Change[frozenset[str]]):
             for queue_id, document, finished_us in select_among(connection, query, list(self.adoptions))
             if finished_us is None and read_custody(document).adoptions < self.adoptions[queue_id]
         ]
+        ending = write_ending(EndKind.PASSED, to_us(self.note.at))
         for queue_id in outranked:
             condition = f"queue_id = ? AND {IS_OPEN}"
             for class_id, received_us, state in connection.execute(
@@ -307,8 +315,8 @@ class GiveUp(Change[frozenset[str]]):
                 totals.add(class_id, received_us, state, DeliveryState.FAILED.value)
             connection.execute(
                 f"UPDATE delivery SET state = '{DeliveryState.FAILED}', token = token + 1, claimed_by = '',"
-                f" due_at = NULL, {SET_WAIT} WHERE {condition}",
-                (*encode_ending(self.reason, self.note.detail), queue_id),
+                f" due_at = NULL, ending = ?, {SET_WAIT} WHERE {condition}",
+                (ending, *encode_ending(self.reason, self.note.detail), queue_id),
             )
             add_note(connection, queue_id, self.note)
             finish_if_done(connection, totals, queue_id, self.note.at)

@@ -11,17 +11,18 @@ from typing import Any
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Key, NewEntry, Settlement, Stored, to_us
 from smtp_edge.core.queue.event_entries import join_events
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import build_note_row
 from smtp_edge.core.queue.sql.schema.rows import CLAIMED, Row
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
-from smtp_edge.core.queue.sql.schema.wait_rows import WAIT_NAMES, encode_outcome
+from smtp_edge.core.queue.sql.schema.wait_rows import WAIT_NAMES, encode_end, encode_outcome
 from smtp_edge.core.queue.sql.writing.changes import Put, Settle
 from smtp_edge.core.queue.sql.writing.group_commit import Job, JobResult
-from smtp_edge.core.queue.sql.writing.insert import NewRows, accept_key, build_note_row, find_transfers
+from smtp_edge.core.queue.sql.writing.insert import NewRows, accept_key, find_transfers
 from smtp_edge.core.queue.sql.writing.settle import log_stale
 
 SMALL_BYTES = 256 * 1024
 """Larger messages are left out of bulk inserts, because the database copies all their mail data at once."""
-_REPLACED = ("state", "due_at", "in_doubt_hop", "delay_notified", *WAIT_NAMES)
+_REPLACED = ("state", "due_at", "in_doubt_hop", "delay_notified", "ending", *WAIT_NAMES)
 END_COLUMNS = ", ".join(("queue_id", "copy", "token", "last_hop", "attempts", *_REPLACED))
 SET_END = ", ".join(f"{name} = s.{name}" for name in _REPLACED) + (
     ", claimed_by = '', attempts = d.attempts + s.attempts, last_hop = coalesce(nullif(s.last_hop, ''), d.last_hop)"
@@ -112,7 +113,7 @@ class EndSet:
                     continue
                 class_id, received_us = row
                 totals.add(class_id, received_us, CLAIMED, end.state.value)
-                notes += [build_note_row(end.queue_id, note) for note in end.notes]
+                notes += [build_note_row(end.queue_id, note, end.copy) for note in end.notes]
                 reports += end.reports
                 if end.state.final:
                     self._final[end.queue_id] = totals
@@ -156,5 +157,6 @@ def _build_end_row(end: Settlement, at_us: int) -> Row:
         due_us if end.state is DeliveryState.DEFERRED else None,
         end.in_doubt_hop,
         end.delay_notified,
+        encode_end(end, at_us),
         *(encode_outcome(end) or ()),
     )

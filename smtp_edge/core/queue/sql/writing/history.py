@@ -9,14 +9,13 @@ from collections.abc import Sequence
 from smtp_edge.core.queue.cut_through import HISTORY_COUNT_MAX, CutThroughResult
 from smtp_edge.core.queue.entry import to_us
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_CHARACTERS_MAX, build_note_row
 from smtp_edge.core.queue.sql.schema.rows import RELAYED, Row, clean_text, encode_entry, encode_recipients
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
-from smtp_edge.core.queue.sql.schema.wait_rows import ANSWERED
+from smtp_edge.core.queue.sql.schema.wait_rows import ANSWERED, encode_end
 from smtp_edge.core.queue.sql.writing.insert import (
     INSERT_NOTE,
-    NOTE_CHARACTERS_MAX,
     accept_key,
-    build_note_row,
     insert_all,
     insert_into,
     release_keys,
@@ -25,7 +24,7 @@ from smtp_edge.core.queue.sql.writing.insert import (
 ENTRY_COLUMNS = "queue_id, origin, accept_key, stored_at, finished_at, received_at, expires_at, size_bytes, document"
 DELIVERY_COLUMNS = (
     "queue_id, class_id, received_at, token, attempts, last_hop, last_reply, delay_notified, transfer_token,"
-    " recipients, priority"
+    " recipients, priority, ending"
 )
 FIXED_COLUMNS = "copy, state, claimed_by, in_doubt_hop, reason"
 """The columns of a delivery that have the same value for every cut-through message."""
@@ -92,10 +91,11 @@ def prepare_history(
                 clean_text(delivery.transfer_token),
                 encode_recipients(delivery.recipients),
                 int(delivery.priority),
+                encode_end(end, at_us),
             )
         )
         for note in end.notes:
-            notes.append(build_note_row(queue_id, note))  # noqa: PERF401  (a generator is slower for one note)
+            notes.append(build_note_row(queue_id, note, 0))  # noqa: PERF401  (a generator is slower for one note)
         if data.path is not None:
             totals.unlinked.append(data.path.name)
     release_keys(connection, [key for _, _, key, *_ in entries if key])

@@ -23,6 +23,7 @@ from smtp_edge.core.queue.entry import (
     to_us,
 )
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import NOTE_COLUMNS, build_note_row
 from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
     DELIVERY_NAMES,
@@ -42,8 +43,6 @@ from smtp_edge.core.queue.sql.writing.custody import read_custody
 from smtp_edge.core.queue.wait import NO_WAIT
 from smtp_edge.envelope import Recipient
 
-NOTE_CHARACTERS_MAX = 1000
-"""The stored length of each text in a line of history."""
 EXACT_ROWS_MAX = 16
 """Up to this many rows are inserted with one statement, whatever their number is (see `insert_all`)."""
 
@@ -163,8 +162,9 @@ class NewRows:
         insert_all(connection, INSERT_DELIVERY, self.deliveries)
 
 
-def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:
-    connection.execute(INSERT_NOTE, build_note_row(queue_id, note))
+def add_note(connection: Connection, queue_id: str, note: HistoryNote, copy: int | None = None) -> None:
+    """Add a row of history about the delivery `copy`, or else about the whole message."""
+    connection.execute(INSERT_NOTE, build_note_row(queue_id, note, copy))
 
 
 # -- rows -------------------------------------------------------------------------------------------------------------
@@ -172,7 +172,6 @@ def add_note(connection: Connection, queue_id: str, note: HistoryNote) -> None:
 ENTRY_COLUMNS = (
     "queue_id, origin, accept_key, stored_at, received_at, expires_at, finished_at, size_bytes, spool, document"
 )
-NOTE_COLUMNS = "queue_id, at, event, hop, reply, detail"
 
 
 def insert_into(table: str, columns: str) -> str:
@@ -225,13 +224,5 @@ def build_delivery_row(entry: QueueEntry, delivery: QueuedDelivery, state: str, 
         delivery.lane,
         "" if delivery.policy is ANY_WAY else encode_policy(delivery.policy),
         *wait,
+        "",
     )
-
-
-def build_note_row(queue_id: str, note: HistoryNote) -> Row:
-    """Return the values of `NOTE_COLUMNS`, with texts cleaned and shortened. Most notes need neither."""
-    whole = f"{note.event}{note.hop}{note.reply}{note.detail}"
-    if len(whole) <= NOTE_CHARACTERS_MAX and clean_text(whole) is whole:
-        return queue_id, to_us(note.at), str(note.event), note.hop, note.reply, note.detail
-    texts = str(note.event), note.hop, note.reply, note.detail
-    return queue_id, to_us(note.at), *[clean_text(text)[:NOTE_CHARACTERS_MAX] for text in texts]

@@ -12,7 +12,9 @@ from router.priority import NORMAL, WORDS
 from smtp_edge.core.queue.entry import (
     ClassGroup,
     DeliveryState,
+    EndKind,
     HistoryNote,
+    NoteFacts,
     OperatorDecision,
     Rebinding,
     Reclassification,
@@ -21,6 +23,7 @@ from smtp_edge.core.queue.entry import (
 from smtp_edge.core.queue.history_events import (
     HistoryEvent,
 )
+from smtp_edge.core.queue.notes import note_division
 from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
@@ -42,11 +45,18 @@ from smtp_edge.core.queue.sql.schema.rows import (
     split_rows,
 )
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
-from smtp_edge.core.queue.sql.schema.wait_rows import OPEN_STATES, SET_WAIT, WAIT_NAMES, decode_delivery, encode_wait
+from smtp_edge.core.queue.sql.schema.wait_rows import (
+    OPEN_STATES,
+    SET_WAIT,
+    WAIT_NAMES,
+    decode_delivery,
+    encode_wait,
+    write_ending,
+)
 from smtp_edge.core.queue.sql.writing import requests
 from smtp_edge.core.queue.sql.writing.insert import add_note
 from smtp_edge.core.queue.sql.writing.moved import count_moved
-from smtp_edge.core.queue.sql.writing.settle import Ending, finish_if_done, is_alike, settle_alike
+from smtp_edge.core.queue.sql.writing.settle import RowChange, finish_if_done, is_alike, settle_alike
 
 
 def apply(
@@ -60,7 +70,7 @@ def apply(
     for some in split_rows(decided):
         endings = _find_unchanged(connection, totals, some, incarnation, at)
         applied += [ending is not None for ending in endings]
-        groups: list[list[Ending]] = []
+        groups: list[list[RowChange]] = []
         for ending in filter(None, endings):
             if not (groups and is_alike(groups[-1][0].settlement, ending.settlement)):
                 groups.append([])
@@ -72,7 +82,7 @@ def apply(
 
 def _find_unchanged(
     connection: Connection, totals: TotalsChanges, decided: Sequence[OperatorDecision], incarnation: str, at: datetime
-) -> list[Ending | None]:
+) -> list[RowChange | None]:
     """Return the endings of an operator's orders, after splitting off the recipients that are not selected.
 
     The result has None for a delivery that has changed since it was found, or is final. A final delivery has lost its
@@ -82,15 +92,17 @@ def _find_unchanged(
     condition, values = match_keys(keys)
     found = connection.execute(f"SELECT {DELIVERY_NAMES} FROM delivery WHERE {condition}", values).fetchall()
     rows = {row.key: row for row in starmap(DeliveryRow, found)}
-    endings: list[Ending | None] = []
+    endings: list[RowChange | None] = []
     for key, decision in zip(keys, decided, strict=True):
         if key not in rows or not _is_as_found(rows[key], decision, incarnation):
             endings.append(None)
             continue
         row = rows.pop(key)
         if decision.division is not None:
-            _split_off(connection, totals, row, decision.division, at)
-        endings.append(Ending(decision.settlement, row.class_id, row.received_at, row.due_at, row.state))
+            part = _split_off(connection, totals, row, decision.division, at)
+            ordered_at = decision.settlement.notes[-1].at if decision.settlement.notes else at
+            add_note(connection, row.queue_id, note_division(ordered_at, [part]), row.copy)
+        endings.append(RowChange(decision.settlement, row.class_id, row.received_at, row.due_at, row.state))
     return endings
 
 
@@ -104,13 +116,14 @@ def _is_as_found(row: DeliveryRow, decision: OperatorDecision, incarnation: str)
 
 def _split_off(
     connection: Connection, totals: TotalsChanges, row: DeliveryRow, division: Reclassification, at: datetime
-) -> None:
+) -> int:
     """Leave a delivery with the first group of its recipients, and copy it for the second group, without its claim.
 
-    The selected recipients keep the row, so that an order does not meet them again on a later page.
+    The selected recipients keep the row, so that an order does not meet them again on a later page. Returns the
+    number of the new delivery.
     """
     selected, others = division.groups
-    (copy,) = connection.execute("SELECT max(copy) + 1 FROM delivery WHERE queue_id = ?", (row.queue_id,)).fetchone()
+    copy = _find_next_copy(connection, row.queue_id)
     rest = msgspec.structs.replace(
         row,
         copy=copy,
@@ -130,6 +143,11 @@ def _split_off(
         (encode_recipients(selected.recipients), clean_text(selected.transfer_token), *row.key),
     )
     totals.add(row.class_id, row.received_at, "", rest.state)
+    return copy
+
+
+def _find_next_copy(connection: Connection, queue_id: str) -> int:
+    return int(connection.execute("SELECT max(copy) + 1 FROM delivery WHERE queue_id = ?", (queue_id,)).fetchone()[0])
 
 
 def retry_corrupt(connection: Connection, totals: TotalsChanges, queue_ids: Sequence[str], note: HistoryNote) -> int:
@@ -150,18 +168,18 @@ def _change_damaged(
 ) -> int:
     """Give the corrupt deliveries of these messages the state `after`, and return their number."""
     changed = 0
+    ending = "" if after == QUEUED else write_ending(EndKind.REMOVED, to_us(note.at))
     for queue_id in queue_ids:
         rows = connection.execute(
             f"SELECT copy, class_id, received_at FROM delivery WHERE queue_id = ? AND state = '{CORRUPT}'", (queue_id,)
         ).fetchall()
         for copy, class_id, received_us in rows:
             connection.execute(
-                "UPDATE delivery SET state = ?, token = token + 1 WHERE queue_id = ? AND copy = ?",
-                (after, queue_id, copy),
+                "UPDATE delivery SET state = ?, ending = ?, token = token + 1 WHERE queue_id = ? AND copy = ?",
+                (after, ending, queue_id, copy),
             )
             totals.add(class_id, received_us, CORRUPT, after)
-        if rows:
-            add_note(connection, queue_id, note)
+            add_note(connection, queue_id, note, copy)
         changed += len(rows)
     return changed
 
@@ -204,19 +222,22 @@ def _regroup_one(
         return False
     after = HELD if state == HELD else QUEUED
     _update_first_part(connection, item, after)
-    _add_parts(connection, item, after)
+    parts = _add_parts(connection, item, after)
     _bind_parts(connection, item)
     totals.add(class_id, received_us, state, "")
     for group in item.groups:
         totals.add(group.class_id, received_us, "", after)
     for note in item.notes:
-        add_note(connection, item.queue_id, note)
+        add_note(connection, item.queue_id, note, item.copy)
     names = ", ".join(map(_describe, item.groups))
-    add_note(connection, item.queue_id, HistoryNote(at, HistoryEvent.REROUTED, detail=f"{class_id} -> {names}"))
+    rerouted = HistoryNote(at, HistoryEvent.REROUTED, detail=f"{class_id} -> {names}", facts=NoteFacts(parts=parts))
+    add_note(connection, item.queue_id, rerouted, item.copy)
     return True
 
 
-def divide(connection: Connection, totals: TotalsChanges, item: Reclassification, incarnation: str) -> None:
+def divide(
+    connection: Connection, totals: TotalsChanges, item: Reclassification, incarnation: str, at: datetime
+) -> None:
     """Leave a claimed delivery with the first group of its recipients, and queue the others as new deliveries.
 
     The claim goes on under the next fencing token, so that the outcome for the first group can never end the undivided
@@ -238,8 +259,9 @@ def divide(connection: Connection, totals: TotalsChanges, item: Reclassification
         " WHERE queue_id = ? AND copy = ?",
         (encode_recipients(part.recipients), clean_text(part.transfer_token), *encode_wait(item.wait), *key),
     )
-    _add_parts(connection, item, QUEUED, "" if in_doubt_hop.startswith(PEER) else in_doubt_hop)
-    for _ in item.groups[1:]:
+    parts = _add_parts(connection, item, QUEUED, "" if in_doubt_hop.startswith(PEER) else in_doubt_hop)
+    add_note(connection, item.queue_id, note_division(at, parts), item.copy)
+    for _ in parts:
         totals.add(class_id, received_us, "", QUEUED)
 
 
@@ -300,18 +322,21 @@ def _bind_parts(connection: Connection, item: Reclassification) -> None:
             )
 
 
-def _add_parts(connection: Connection, item: Reclassification, after: str, in_doubt_hop: str = "") -> None:
-    """Insert a delivery in the state `after` for each new group of recipients but the first."""
-    for group in item.groups[1:]:
+def _add_parts(connection: Connection, item: Reclassification, after: str, in_doubt_hop: str = "") -> tuple[int, ...]:
+    """Insert a delivery in the state `after` for each new group of recipients but the first. Return their numbers."""
+    groups = item.groups[1:]
+    first = _find_next_copy(connection, item.queue_id) if groups else 0
+    for part, group in enumerate(groups, first):
         connection.execute(
             f"INSERT INTO delivery (queue_id, copy, class_id, state, token, claimed_by, in_doubt_hop,"
             f" priority, policy, transfer_token, recipients, {PART_COLUMNS})"
-            " SELECT queue_id, (SELECT max(copy) + 1 FROM delivery WHERE queue_id = :queue_id), :class_id, :state, 0,"
+            " SELECT queue_id, :part, :class_id, :state, 0,"
             f" '', :in_doubt_hop, :priority, :policy, :token, :recipients, {PART_COLUMNS} FROM delivery"
             " WHERE queue_id = :queue_id AND copy = :copy",
             {
                 "queue_id": item.queue_id,
                 "copy": item.copy,
+                "part": part,
                 "class_id": group.class_id,
                 "state": after,
                 "in_doubt_hop": in_doubt_hop,
@@ -321,6 +346,7 @@ def _add_parts(connection: Connection, item: Reclassification, after: str, in_do
                 "recipients": encode_recipients(group.recipients),
             },
         )
+    return tuple(range(first, first + len(groups)))
 
 
 # -- old history -------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ import structlog
 
 from smtp_edge.core.queue.entry import Claim, DeliveryState, Settlement, to_us
 from smtp_edge.core.queue.sql.schema.connection import Connection
+from smtp_edge.core.queue.sql.schema.note_rows import build_note_row
 from smtp_edge.core.queue.sql.schema.rows import (
     CLAIMED,
     DEFERRED,
@@ -25,8 +26,8 @@ from smtp_edge.core.queue.sql.schema.rows import (
     match_keys,
 )
 from smtp_edge.core.queue.sql.schema.totals import TotalsChanges
-from smtp_edge.core.queue.sql.schema.wait_rows import WAIT_NAMES, encode_outcome
-from smtp_edge.core.queue.sql.writing.insert import INSERT_NOTE, NewRows, build_note_row, insert_all
+from smtp_edge.core.queue.sql.schema.wait_rows import WAIT_NAMES, encode_end, encode_outcome
+from smtp_edge.core.queue.sql.writing.insert import INSERT_NOTE, NewRows, insert_all
 
 log = structlog.get_logger()
 
@@ -36,7 +37,7 @@ _NEXT_TOKEN = f"token = CASE WHEN state = '{CLAIMED}' THEN token ELSE token + 1 
 """An order for an unclaimed delivery raises its token as a claim would, so that no older order applies afterwards."""
 
 
-class Ending(NamedTuple):
+class RowChange(NamedTuple):
     """The outcome of a current claim or of an operator's order, with some columns of its delivery."""
 
     settlement: Settlement
@@ -68,7 +69,7 @@ def settle(
     if row is None:
         log_stale(settlement)
         return []
-    return settle_alike(connection, totals, [Ending(settlement, *row)], at, reports_by)
+    return settle_alike(connection, totals, [RowChange(settlement, *row)], at, reports_by)
 
 
 def is_alike(one: Settlement, other: Settlement) -> bool:
@@ -77,14 +78,15 @@ def is_alike(one: Settlement, other: Settlement) -> bool:
 
 
 def settle_alike(
-    connection: Connection, totals: TotalsChanges, endings: Sequence[Ending], at: datetime, reports_by: str = ""
+    connection: Connection, totals: TotalsChanges, endings: Sequence[RowChange], at: datetime, reports_by: str = ""
 ) -> list[Claim]:
     """Do what `settle` does for up to `ROWS_TOGETHER` deliveries, for whose outcomes `is_alike` holds."""
     ends = [ending.settlement for ending in endings]
     assignments, values = _build_assignments(ends[0], at)
     condition, keys = match_keys([(end.queue_id, end.copy) for end in ends])
     connection.execute(f"UPDATE delivery SET {assignments} WHERE {condition}", (*values, *keys))
-    insert_all(connection, INSERT_NOTE, [build_note_row(end.queue_id, note) for end in ends for note in end.notes])
+    notes = [build_note_row(end.queue_id, note, end.copy) for end in ends for note in end.notes]
+    insert_all(connection, INSERT_NOTE, notes)
     claims: list[Claim] = []
     rows = NewRows()
     for end, class_id, received_us, due_us, state in endings:
@@ -147,6 +149,7 @@ def _list_end_columns(settlement: Settlement, at: datetime) -> dict[str, Any]:
         "due_at": to_us(due_at) if due_at is not None and not settlement.state.final else None,
         "in_doubt_hop": settlement.in_doubt_hop,
         "delay_notified": settlement.delay_notified,
+        "ending": encode_end(settlement, to_us(at)),
     }
     if settlement.hop:
         columns["last_hop"] = settlement.hop

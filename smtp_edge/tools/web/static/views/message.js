@@ -32,12 +32,16 @@ export function show({ cluster, query, data, memory }) {
   }
   return [
     showEnvelope(cluster, message),
-    data.waits.map(why => h("div", { key: why.queue_id }, showWait(cluster, why, message))),
+    data.waits.map(why => h("div", { key: why.queue_id }, showWait(cluster, why, message, data.waits))),
+    !data.waits.length && message.only.length > 0 && message.fates.some(isWaiting) &&
+      notice("info", ["Mail of this message waits. ", link("Open it for all recipients", "message", { id: message.id })]),
     cluster.may_read_mail && data.waits.length > 0 && showContent(data.waits[0], memory),
     showOutcomes(message),
     card("Timeline", describePath(message), h("ol.timeline", message.timeline.map(showEvent))),
   ];
 }
+
+const isWaiting = ({ status }) => status === "waiting" || status === "held";
 
 /** Name the first recipients of a list, and count the rest. */
 function listRecipients({ recipients, recipient_count: total }, most = Infinity) {
@@ -64,7 +68,7 @@ function showEnvelope(cluster, message) {
 }
 
 /** Explain the waits at one node. If the page was opened for `only` some recipients, its buttons change no others. */
-function showWait(cluster, why, { id, only, first }) {
+function showWait(cluster, why, { id, only, first }, waits) {
   const waiting = why.deliveries;
   const isHeld = waiting.map(({ delivery }) => delivery.state === "held");
   const actions = [isHeld.includes(false) && ["retry", "hold"], isHeld.includes(true) && "release", "bounce", "remove"];
@@ -73,7 +77,9 @@ function showWait(cluster, why, { id, only, first }) {
   const total = waiting.reduce((sum, { delivery }) => sum + delivery.recipient_count, 0);
   const whose = why.deliveries_omitted ? " for all" : total > 1 || only.length ? ` for ${count(total, "recipient")}` : "";
   const act = action => action && button(sentence(action) + whose, () => changeQueue(action, selection), { key: action });
-  return card(`Why it waits at ${why.node_name}`, !cluster.read_only && actions.flat().map(act),
+  const isOneOfSeveral = waits.some(other => other !== why && other.node_name === why.node_name);
+  const part = isOneOfSeveral ? ` for ${listRecipients({ recipients: addresses, recipient_count: total }, 1)}` : "";
+  return card(`Why it waits at ${why.node_name}${part}`, !cluster.read_only && actions.flat().map(act),
     waiting.map(({ delivery, answer, next, needs }) => h("div.wait", { key: `${delivery.copy} ${delivery.recipients[0]}` },
       facts([
         ["Reason", [deliveryBadge(delivery), " ", prose(answer)]],

@@ -20,7 +20,8 @@ export function show({ cluster, query, data }) {
   const provider = describeProvider(query.name ?? "", cluster, data);
   const { name, exit, availability } = provider;
   if (!exit && !availability && !data?.charts.providers.some(it => it.name === name)) {
-    return data && empty(`No provider named ${name} is known. `, link("All providers", "providers"));
+    const words = name === "mx" ? "No mail has gone directly to MX hosts yet. " : `No provider named ${name} is known. `;
+    return data && empty(words, link("All providers", "providers"));
   }
   const available = span => tile(`Available, last ${span}`, availability?.[span].text ?? "unknown",
     availability?.[span].detail);

@@ -55,7 +55,7 @@ function showRecipient(message, { q, to }) {
   return envelope(id, { ...first, recipients }, { q, to });
 }
 
-const showsAlias = ({ fates, lead }) => fates.some(fate => fate.status === "expanded") && !lead.named_count;
+const showsAlias = ({ is_of_target: isOfTarget, lead }) => isOfTarget || lead.status === "expanded";
 
 /** Return the leading reply. Beside the address of an alias, it names the target who has got it. */
 function describeReply(message) {
@@ -71,8 +71,8 @@ export const describeOthers = ({ others }) =>
   others.length > 0 && `others: ${others.map(it => `${number(it.count)} ${it.status.replace("-", " ")}`).join(", ")}`;
 
 /** Show what has become of some recipients, and any doubt. Mail that is "passed" is at a node that has not told its end. */
-export function showOutcome({ status, state, reply, unverified, may_be_lost: mayBeLost }) {
-  if (status === "passed") return badge(`${/^(taken over|exported)/.exec(reply)?.[0] ?? "passed on"}, end unknown`, "warn");
+export function showOutcome({ status, state, departure, unverified, may_be_lost: mayBeLost }) {
+  if (status === "passed") return badge(`${departure || "passed on"}, end unknown`, "warn");
   if (status === "delivered" && mayBeLost) {
     return h("span", { title: "The provider accepted it at a time when it lost canaries." }, badge("may be lost", "warn"));
   }
@@ -82,11 +82,10 @@ export function showOutcome({ status, state, reply, unverified, may_be_lost: may
 
 export const lastWords = outcome => outcome.report || outcome.reply;
 
-/** Name the relays that a message has passed, and the next hop that it has reached. */
-export function describePath({ records, lead }) {
+/** Name the relays that the leading recipient's mail has passed, and the next hop that it has reached. */
+export function describePath({ path, lead }) {
   const end = ["delivered", "complained", "bounced-later", "passed"].includes(lead.status) && lead.next_hop;
-  const relays = records.map(record => record.node_name).filter((name, index, all) => name !== all[index - 1]);
-  return [...relays, end].filter(Boolean).join(" → ");
+  return [...path, end].filter(Boolean).join(" → ");
 }
 
 function describeReach({ finished_since: finished, refused_since: refused }) {

@@ -17,6 +17,7 @@ from click.testing import CliRunner, Result
 from smtp_edge.cli import cli
 from smtp_edge.core.queue.entry import DeliveryState, HistoryNote
 from smtp_edge.core.queue.history_events import NoticeDetail
+from smtp_edge.core.queue.old_rows import read_note
 from smtp_edge.tools.submit import build_message
 from tests.steady_loop import TidyLoop
 from tests.support.parts.listening import write_certificate
@@ -262,7 +263,7 @@ def test_wait_reports_recipients_that_the_next_hop_refused_while_it_took_others(
 ) -> None:
     stored = served.run(served.view.store.put(build_new(queue_id="Q1"), claim=True))
     ended = build_end(stored.claims[0], DeliveryState.RELAYED, hop="host:a", reply="250 ok")
-    note = HistoryNote(datetime.now(UTC), event, detail=detail)
+    note = read_note(HistoryNote(datetime.now(UTC), event, detail=detail))
     served.run(served.view.store.settle([replace(ended, notes=(note,))]))
     with serving(Script(final="250 2.0.0 Ok: queued as Q1")) as server:
         result = send(server, "ann@example.org", "bob@example.org", "--wait", "--admin", served.address)

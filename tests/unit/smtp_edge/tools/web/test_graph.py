@@ -99,6 +99,29 @@ def test_a_node_keeps_its_place_while_a_link_that_has_worked_is_down(has_never_a
     assert build(rows, links=[down], worked=memory.worked)["columns"] == columns
 
 
+@pytest.mark.parametrize("stopped", ["branch", "hq", "gw"])
+def test_a_mesh_keeps_its_columns_and_providers_when_a_node_stops_in_an_orderly_way(stopped):
+    ways = [("branch", "peer:hq"), ("hq", "peer:branch"), ("hq", "peer:gw"), ("gw", "peer:hq"), ("gw", "host:main")]
+    memory = LinkMemory()
+    for gone in (None, stopped):
+        nodes = [pb.Node(node_id=it, name=it, state="left" if it == gone else "up") for it in ("branch", "hq", "gw")]
+        left = [(origin, to) for origin, to in ways if gone not in (origin, to.removeprefix("peer:"))]
+        links = [pb.Link(origin_name=origin, hop=to, state="up", classes=["default"]) for origin, to in left]
+        sample = Sample(
+            0.0,
+            "a",
+            nodes,
+            links,
+            {"a": NodeState(pb.GetStatusResponse(), pb.GetQueueResponse(), pb.GetRoutesResponse())},
+        )
+        relays = build_page(sample, {})["relays"]
+        memory.record(links, relays)
+    graph = build_graph(sample, {}, relays, "default", memory.worked)
+    assert graph["columns"] == [["branch"], ["hq"], ["gw"]]
+    assert [host["name"] for tier in graph["tiers"] for host in tier["providers"]] == ["main"]
+    assert {link["is_stale"] for link in graph["links"] if link["from"] == stopped} == {True}
+
+
 def test_direct_delivery_is_one_route_that_a_dead_domain_does_not_stop():
     states = {"mx:x.example": "down", "mx:y.example": "up", "mx:z.example": "up"}
     rows = [row(hop(name, state), class_id=name) for name, state in states.items()]

@@ -1,5 +1,6 @@
 """What the console says about the recipients of a message, and about the nodes that it lacks."""
 
+from smtp_edge.admin.client.merge import merge_records
 from smtp_edge.tools.web.nodes import parse_missing
 from smtp_edge.tools.web.queries import _convert_found, _count_unlisted
 from smtpmesh.admin.v1 import admin_pb2 as pb
@@ -11,11 +12,11 @@ def build_outcome(status, address, count=1, **fields):
 
 def test_an_alias_that_keeps_a_copy_has_the_fate_of_that_copy():
     dave = "dave@example.org"
-    alias = pb.MailRecord(queue_id="1", recipient_count=1, outcomes=[build_outcome("expanded", dave)])
+    alias = pb.MailRecord(queue_id="1", origin="a/1", recipient_count=1, outcomes=[build_outcome("expanded", dave)])
     fates = [build_outcome("delivered", dave), build_outcome("bounced", "carol@example.net")]
-    targets = pb.MailRecord(queue_id="2", client="expansion of 1", outcomes=fates)
-    alias.outcomes[0].named_count = 1  # the targets are looked up without the search, so they have no count
-    shown = _convert_found(pb.FoundMessage(first=alias, records=[alias, targets]), pb.MailFilter(words=[dave]))
+    targets = pb.MailRecord(queue_id="2", origin="a/2", client="expansion of 1", outcomes=fates)
+    alias.outcomes[0].named_count = 1  # a node of 0.14.0 does not name the targets
+    shown = _convert_found(merge_records([alias, targets])[0], pb.MailFilter(words=[dave]))
     assert (shown["lead"]["recipients"], shown["lead"]["status"]) == ([dave], "delivered")
     assert shown["others"] == [{"status": "bounced", "count": 1}]
 

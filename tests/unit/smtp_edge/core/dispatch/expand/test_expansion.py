@@ -14,7 +14,6 @@ from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.accept import acceptor
 from smtp_edge.core.dispatch.expand import expansion
 from smtp_edge.core.queue.entry import DeliveryState
-from smtp_edge.core.queue.history_events import ExpansionDetail
 from smtp_edge.core.send.attempt import AttemptResult
 from smtp_edge.envelope import Notify, Original, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
@@ -71,8 +70,10 @@ async def test_an_alias_is_replaced_under_the_old_reverse_path_with_its_wishes(t
         history = await bench.store.history("Q00000000001")
         assert history is not None
         (note,) = [note for note in history.notes if note.event == "expanded"]
-        assert ExpansionDetail.read(note.detail)[:2] == ("by lists", 2)
-        assert note.expanded_to
+        child_id, *_ = note.facts.children
+        child = await bench.store.history(child_id)
+        assert child is not None
+        assert (note.detail.partition(":")[0], child.entry.parent_id) == ("by lists to 2 recipients", "Q00000000001")
 
 
 async def test_a_recipient_that_no_sink_expands_is_routed_unchanged(tmp_path: Path) -> None:

@@ -360,7 +360,8 @@ UNABLE = AttemptResult(OutcomeKind.MESSAGE_REFUSED, (GONE,), GONE, unable=True, 
 def test_the_history_names_who_fared_worse_than_others() -> None:
     done = settle(claim(ANN, BOB, KEEN), AttemptResult(OutcomeKind.ACCEPTED, (OK, GONE, None), OK))
     assert done is not None
-    assert done.notes[0].detail == "accepted ; bob@example.org: 550 5.1.1 no such user ; ann@example.org: no reply"
+    named = [(note.facts.recipients, note.reply) for note in done.notes if note.event in ("failed", "deferred")]
+    assert named == [(("bob@example.org",), "550 5.1.1 no such user"), (("ann@example.org",), "no reply")]
 
 
 def test_mail_that_one_hop_cannot_take_is_offered_to_another_before_it_bounces() -> None:
