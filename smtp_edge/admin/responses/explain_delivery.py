@@ -310,8 +310,8 @@ def _name_sender_order(hold: Hold) -> str:
 def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: str = "") -> str:
     """Quote the line of history about a delivery's hold, or list its holds if no line is certain to tell all."""
     wait = delivery.wait
-    explained = (note for note in history.notes if note.event in ORDERS and note.detail and not note.has_own_reply)
-    orders = [note for note in explained if not note.cause]
+    explained = (note for note in history.notes if note.event in ORDERS and note.detail)
+    orders = [note for note in explained if not (note.cause or note.has_own_reply)]
     if wait.held_by:
         orders = [note for note in orders if (note.event, note.detail) == (HistoryEvent.HELD, wait.held_by)]
     if any(isinstance(hold, MissedByRemoval) for hold in wait.holds):  # its line says that the sender is stopped

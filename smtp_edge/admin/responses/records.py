@@ -30,6 +30,7 @@ from smtpmesh.admin.v1 import admin_pb2 as pb
 
 UNNAMED = "and others"
 """Ends the recipients of an outcome if the history does not name all of them, as in earlier releases."""
+UNCERTAIN = "possibly for other recipients"
 DIFFERENT_REPLIES = "the recipients got different replies"
 NAMED_MAX = 10
 """The most recipients that one event names."""
@@ -374,20 +375,27 @@ class _Timeline:
             yield _word_own_reply(note, owners[note.reply], is_narrowed=self._is_narrowed)
         else:
             shown = _word_note(note, is_ordered=is_ordered)
-            yield from (self._add_names(shown._replace(reply=reply), some) for reply, some in owners.items())
+            for reply, some in owners.items():
+                yield _add_whose(shown._replace(reply=reply, recipients=some), self._say_whose(note, some))
 
-    def _add_names(self, shown: _Shown, addresses: Sequence[str]) -> _Shown:
-        """Name the recipients of an event, unless they are all or not known."""
-        if len(addresses) in (0, self._whole_count) or shown.event in LATE_EVENTS:
-            return shown
-        whose = f"for {join_some(addresses, NAMED_MAX)}"
-        if is_wait(shown.event, shown.reply, shown.detail):  # its detail is shown in place of the reply
-            return shown._replace(recipients=addresses, words=whose)
-        return shown._replace(
-            detail="; ".join(filter(None, (whose, shown.detail))),
-            words=shown.words and f"{whose}; {shown.words}",
-            recipients=addresses,
-        )
+    def _say_whose(self, note: HistoryNote, addresses: Sequence[str]) -> str:
+        """Name the recipients of an event, unless they are all, or its detail has them."""
+        if not addresses:
+            is_move = note.event in (HistoryEvent.ADOPTED, HistoryEvent.MOVED)
+            return UNCERTAIN if self._is_narrowed and len(self._mail.deliveries) > 1 and not is_move else ""
+        if len(addresses) == self._whole_count or note.event in LATE_EVENTS:
+            return ""
+        return f"for {join_some(addresses, NAMED_MAX)}"
+
+
+def _add_whose(shown: _Shown, whose: str) -> _Shown:
+    """Put the words about the recipients of an event before its detail."""
+    if not whose:
+        return shown._replace(recipients=())
+    if is_wait(shown.event, shown.reply, shown.detail):  # its detail is shown in place of the reply
+        return shown._replace(words=whose)
+    detail = "; ".join(filter(None, (whose, shown.detail)))
+    return shown._replace(detail=detail, words=shown.words and f"{whose}; {shown.words}")
 
 
 def _word_own_reply(note: HistoryNote, addresses: Sequence[str], *, is_narrowed: bool) -> _Shown:

@@ -15,18 +15,10 @@ from datetime import datetime, timedelta
 
 from router.policy import Submission
 from router.value import replace, value
-from smtp_edge.core.queue.entry import QueueEntry
+from smtp_edge.core.queue.entry import EntryKind, QueueEntry
 from smtp_edge.envelope import Envelope, MailData, Origin
 
-REPORT = "report on"
-"""The prefix of `QueueEntry.client` that marks a report.
-
-Its first word reaches peers and the targets of aliases as `QueueEntry.submitter`.
-"""
-DOUBLE_BOUNCE = "double bounce of"
-"""The same for a report on a report, whose own failure causes no further one."""
-HOLD_NOTICE = "notice of held mail"
-"""The `QueueEntry.client` of a notice to `queue.hold_notices_to`, which is handled like a report."""
+_REPORTS = (EntryKind.REPORT, EntryKind.DOUBLE_BOUNCE, EntryKind.HOLD_NOTICE)
 _FORMER_AUTHOR = b"From: Mail delivery <postmaster@"
 """What marks a report in a queue of release 0.1.0, which does not name the submitter."""
 
@@ -56,6 +48,8 @@ class Draft:
     data: MailData
     client: str
     """Who has made the message, for operators."""
+    kind: EntryKind = EntryKind.SINK
+    """The mail of an alias or a list has the kind of its parent instead."""
 
 
 def derive(parent: QueueEntry | None, derivation: Derivation, draft: Draft, origin: Origin | None = None) -> QueueEntry:
@@ -72,6 +66,7 @@ def derive(parent: QueueEntry | None, derivation: Derivation, draft: Draft, orig
         draft.data,
         global_id=f"{draft.node_id}/{draft.queue_id}",
         client=draft.client,
+        kind=draft.kind,
         written_by=written_by,
         generation=parent.generation if parent is not None else 0,
     )
@@ -82,7 +77,8 @@ def derive(parent: QueueEntry | None, derivation: Derivation, draft: Draft, orig
                 received_at=parent.received_at,
                 expires_at=parent.expires_at,
                 received_field=parent.received_field,
-                first_client=parent.submitter,
+                client_address=parent.client_address,
+                kind=parent.kind,
                 parent_id=parent.queue_id,
             )
         case Derivation.ANSWER:
@@ -115,10 +111,5 @@ def is_report(entry: QueueEntry) -> bool:
     if entry.envelope.sender:
         return False
     # A queue of release 0.1.0 may not name the submitter, so its reports are recognised by their From field.
-    is_known = entry.submitter.strip()
-    return began_as(entry, REPORT, DOUBLE_BOUNCE, HOLD_NOTICE) if is_known else _FORMER_AUTHOR in entry.data.header
-
-
-def began_as(entry: QueueEntry, *prefixes: str) -> bool:
-    """Return True if a message, or the one that it is a copy of, had one of these prefixes as its client."""
-    return any(entry.submitter.partition(" ")[0] == prefix.partition(" ")[0] for prefix in prefixes)
+    is_known = entry.kind or entry.client_address or entry.written_by.user
+    return entry.kind in _REPORTS if is_known else _FORMER_AUTHOR in entry.data.header

@@ -17,9 +17,11 @@ from smtp_edge.core.queue.entry import (
     DeliveryState,
     Ending,
     EndKind,
+    EntryKind,
     HistoryNote,
     NoteFacts,
     QueuedDelivery,
+    Submitter,
     classify_handover,
 )
 from smtp_edge.core.queue.history_events import (
@@ -47,6 +49,12 @@ _ORDERS = {HistoryEvent.REMOVED: EndKind.REMOVED, HistoryEvent.BOUNCED: EndKind.
 def read_parent_id(client: str) -> str:
     """Return the queue id of the message from which an alias or a list has made one, or an empty string."""
     return client.removeprefix(EXPANSION_CLIENT) if client.startswith(EXPANSION_CLIENT) else ""
+
+
+def read_submitter(first_client: str, client: str, *, is_from_peer: bool) -> tuple[EntryKind, str]:
+    """Return the kind of a message and its client's address, given the fields of its document."""
+    kind, address, _ = Submitter.decode(first_client if first_client or is_from_peer else client)
+    return kind, address
 
 
 def has_strangers_text(client: str) -> bool:

@@ -18,8 +18,7 @@ from smtp_edge.control.health.stuck_mail import compute_pause
 from smtp_edge.core.dispatch.context import Context
 from smtp_edge.core.dispatch.dsn import is_hold_notice
 from smtp_edge.core.dispatch.originator import Originator
-from smtp_edge.core.queue.derive import HOLD_NOTICE
-from smtp_edge.core.queue.entry import Claim, DeliveryState, Key
+from smtp_edge.core.queue.entry import Claim, DeliveryState, EntryKind, Key
 from smtp_edge.core.queue.search.selection import FIRST, SearchPosition, Selection
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.features.hold_notices.letter import build_notice
@@ -28,6 +27,7 @@ from smtp_edge.sinks.api import Mail
 log = structlog.get_logger()
 
 FILE = "hold-notices.json"
+AUTHOR = "notice of held mail"
 INTERVAL_S = 3600.0
 """The shortest time between two notices."""
 LISTED_MAX = 100
@@ -50,7 +50,7 @@ class HoldNotifier:
         context: Context,
         data_dir: Path,
         address: Callable[[], str],
-        submit: Callable[[Mail, str], Awaitable[str]],
+        submit: Callable[[Mail, str, EntryKind], Awaitable[str]],
     ) -> None:
         self._context = context
         self._store = context.store
@@ -85,8 +85,8 @@ class HoldNotifier:
         listed, count = await self._read(sorted(held - before.keys))
         if listed:
             reporter = self._context.configuration.reporting.reporter
-            way = await Originator(self._context).foresee_notice(address, HOLD_NOTICE)
-            queue_id = await self._submit(build_notice(listed, count, address, reporter, at, way), HOLD_NOTICE)
+            way = await Originator(self._context).foresee_notice(address, AUTHOR)
+            queue_id = await self._submit(build_notice(listed, count, address, reporter, at, way), AUTHOR, EntryKind.HOLD_NOTICE)
             # Event hold_notice.queued: A notice about mail that sinks hold was queued for `queue.hold_notices_to`.
             log.info("hold_notice.queued", queue_id=queue_id, messages=count)
         if held != before.keys:

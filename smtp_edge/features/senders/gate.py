@@ -20,6 +20,7 @@ from smtp_edge.config.values.networks import find_client_key
 from smtp_edge.config.values.sender_names import Sender, SenderNames, identify, narrow_names
 from smtp_edge.core.dispatch.transfer import NO_RECORD, read_record
 from smtp_edge.core.hooks import Ticket
+from smtp_edge.core.queue.entry import Submitter
 from smtp_edge.core.queue.wait import Hold, Holder
 from smtp_edge.envelope import Client, ReceivedMessage
 from smtp_edge.features.senders.exchange import Exchange
@@ -167,7 +168,7 @@ class Gate:
         original = message.original
         address, user = ("", "") if client.peer_id else (client.address, client.user)
         if client.peer_id and transfer is not None:
-            address, _, user = transfer.submitter.partition(" ")
+            _, address, user = Submitter.decode(transfer.submitter)
             original = (read_record(transfer) or NO_RECORD).original
         return self._stops.names.find_any(user, ((original or envelope).sender, envelope.sender), address)
 

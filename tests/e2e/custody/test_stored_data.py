@@ -1,4 +1,4 @@
-"""What a node of any release has stored opens in this one. The two never run at the same time."""
+"""What a node of any release has stored opens in this one, and the last release opens what this one stores."""
 
 import contextlib
 import json
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.long_form import FULL
+from tests.long_form import FULL, for_release
 from tests.support.processes.operator_commands import ask, list_deliveries, stop
 from tests.support.processes.releases import RELEASES
 from tests.support.processes.scene import wait_until
@@ -81,3 +81,25 @@ def test_tables_in_postgresql_open_for_their_node_and_for_its_heir(folder: Path,
         upgrade.cluster.kill(name)
     upgrade.start_upgraded(upgrade.cluster.relays[reader])
     upgrade.check_mail(upgrade.cluster.relays[reader])
+
+
+@pytest.mark.parametrize("way", ["rollback", *for_release("export", "copies", "postgresql")])
+def test_the_last_release_delivers_what_this_one_has_stored(folder: Path, stack, way: str) -> None:
+    is_takeover = way in ("copies", "postgresql")
+    settings = start_database(stack) if way == "postgresql" else COPIES * is_takeover
+    upgrade = Upgrade(stack, folder, RELEASES[-1], relays="AB" if is_takeover else "A", settings=settings)
+    owner = upgrade.relays[0]
+    heir = upgrade.relays[-1]
+    stop(owner)
+    upgrade.start_as(owner, upgrade.commands[owner.name])
+    upgrade.store_mail(owner)
+    for relay in reversed(upgrade.relays):
+        upgrade.cluster.kill(relay.name)
+    if way == "export":
+        assert ask(owner, "queue", "export", str(folder / "mail.queue")).exit_code == 0
+        owner.data_dir.rename(folder / "old-data")
+        upgrade.order(owner, "queue", "import", str(folder / "mail.queue"))
+    upgrade.start_rolled_back(heir)
+    if way == "copies":
+        assert ask(heir, "node", "forget", "relay-a").exit_code == 0
+    upgrade.check_mail(heir)

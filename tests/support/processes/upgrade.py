@@ -49,7 +49,14 @@ class Upgrade:
 
     def start_upgraded(self, relay):
         edit(relay, f"port = {self.port}", f"port = {self.host.port}")
-        relay.server.command = self.commands[relay.name]
+        self.start_as(relay, self.commands[relay.name])
+
+    def start_rolled_back(self, relay):
+        edit(relay, f"port = {self.port}", f"port = {self.host.port}")
+        self.start_as(relay, from_release(self.old, self.commands[relay.name]))
+
+    def start_as(self, relay, command):
+        relay.server.command = command
         relay.server.spawn()
         self.cluster.wait_relay(relay)
 

@@ -141,7 +141,7 @@ def _describe(claim: Claim, content: Content, *, may_be_repeat: bool) -> Deliver
         narrowed(entry.envelope, delivery.recipients).with_origin(entry.written_by),
         entry.received_at,
         delivery.attempts,
-        entry.submitter.partition(" ")[0] if entry.parent_id else entry.client,
+        entry.kind.value or entry.client_address if entry.parent_id else entry.client,
         content,
         entry.received_field,
         entry.original.trace_back() if entry.original else {},

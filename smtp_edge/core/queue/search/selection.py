@@ -101,10 +101,9 @@ class Selection:
 
     def matches(self, claim: Claim) -> bool:
         """Return True if a delivery that the SQL from `where` has found really meets the conditions."""
-        if self.submitters:
-            client, _, login = claim.entry.submitter.partition(" ")
-            if not all(names.find_any(login, [""], client) for names in self.submitters):
-                return False
+        entry = claim.entry
+        if not all(names.find_any(entry.written_by.user, [""], entry.client_address) for names in self.submitters):
+            return False
         if self.keys and claim.key not in self.keys:
             return False
         if self.names_recipients and not self.divide(claim)[0]:

@@ -397,7 +397,7 @@ def _counts_for_shares(entry: QueueEntry) -> bool:
 
 def _may_answer_stranger(entry: QueueEntry) -> bool:
     """Return True for the mail of a sink, and for mail that is sent on under another sender, as by a list."""
-    is_sent_on = bool(entry.first_client) and entry.as_given.sender != entry.envelope.sender
+    is_sent_on = bool(entry.trace or entry.parent_id) and entry.as_given.sender != entry.envelope.sender
     return is_sent_on or entry.generation > 0
 
 

@@ -355,7 +355,7 @@ async def test_every_reader_agrees_with_the_provider_on_postgresql(open_scene, s
 async def test_an_alias_changes_nothing_if_an_earlier_release_has_not_recorded_its_targets(open_scene) -> None:
     scene = await open_scene()
     await scene.send([Recipient(SALES), Recipient(SUPPORT)], {SALES: ["full-1@o.test"], SUPPORT: ["grey-2@o.test"]})
-    statement = "UPDATE entry SET document = json_remove(document, '$.original', '$.parent_id')"
+    statement = "UPDATE entry SET document = json_remove(document, '$.original', '$.parent_id', '$.client_address')"
     await scene.owner.store._commit(Call(lambda connection, _totals: connection.execute(statement).close()))
     request = pb.ChangeQueueRequest(action="remove", selection=pb.Selection(recipients=[SUPPORT]))
     with pytest.raises(CallError, match=r"name those that you mean: full-1@o\.test, grey-2@o\.test"):

@@ -26,7 +26,7 @@ from smtp_edge.core.dispatch.settle.settlement import plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry, Settlement
 from smtp_edge.core.queue.history_events import AdoptionDetail, ExpansionDetail, NoticeDetail, RecipientsDetail
 from smtp_edge.core.queue.notes import note_adoption, note_expansion
-from smtp_edge.core.queue.old_rows import read_note
+from smtp_edge.core.queue.old_rows import read_note, read_parent_id
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.sql.writing.adoption import decode_data
@@ -88,7 +88,7 @@ def arrive(served: Served, *addresses: str, before: NewEntry | None = None, clie
     new = build_new(addresses=addresses, queue_id=IDS.new(now), received_at=now)
     origin = before.entry.global_id if before else f"{served.view.identity.node_id}/{new.entry.queue_id}"
     new = replace(new, entry=replace(new.entry, global_id=origin, trace=(PEER,) if before else ()))
-    new = replace(new, entry=replace(new.entry, client=client or new.entry.client))
+    new = replace(new, entry=replace(new.entry, client=client or new.entry.client, parent_id=read_parent_id(client)))
     (claim,) = served.run(served.view.store.put(new)).claims
     if end:
         end.setdefault("notes", (HistoryNote(now, "relayed", end["hop"], end["reply"]),))

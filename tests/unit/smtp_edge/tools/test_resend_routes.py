@@ -41,3 +41,12 @@ def test_mail_for_an_alias_needs_the_login_of_any_route_that_its_targets_may_tak
     assert not compare(read_routes(tmp_path, text + ALIASES, "shop"), "shop")
     assert not compare(read_routes(tmp_path, text + ALIASES), "bob"), "this login has no route"
     assert not compare(read_routes(tmp_path, text), "shop"), "no sink replaces recipients"
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_refused"), [("auth=shop", True), ("AUTH = shop", True), ("rcpt to=author@example.org", False)]
+)
+def test_a_transport_table_needs_the_login_if_its_rule_has_that_key(tmp_path: Path, rule: str, is_refused: bool) -> None:
+    sink = f'sink = [{{ use = "transport", rule = "{rule}", with = {{ tables = ["inline:{{a.test=smtp:}}"] }} }}]'
+    routes = read_routes(tmp_path, NODE.replace("CONDITION", CONDITIONS[0]) + sink)
+    assert ("the sink transport may name other hosts" in compare(routes, "bob")) == is_refused

@@ -23,7 +23,16 @@ from router.policy import ANY_WAY, RoutePolicy
 from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.smtp.headers.message_id import find_message_id
 from smtp_edge.core.queue import old_rows
-from smtp_edge.core.queue.entry import EPOCH_AT, EVENTS_BODY_TYPE, DeliveryState, Key, QueueEntry, imply_origin
+from smtp_edge.core.queue.entry import (
+    EPOCH_AT,
+    EVENTS_BODY_TYPE,
+    DeliveryState,
+    EntryKind,
+    Key,
+    QueueEntry,
+    Submitter,
+    imply_origin,
+)
 from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.envelope import BodyType, Envelope, MailData, Notify, Origin, Original, Recipient
 
@@ -259,12 +268,16 @@ class _Document(msgspec.Struct, gc=False, omit_defaults=True):
     message_id: str
     subject: str = ""
     first_client: str = ""
+    """The `submitter` of a message that came from a peer or was expanded, which has its login."""
     original: Original | None = None
     generation: int = 0
     is_unedited: bool = False
     written_by: Origin | None = None
     """The origin, unless the fields above imply it."""
     parent_id: str = ""
+    kind: EntryKind = EntryKind.CLIENT
+    client_address: str | None = None
+    """None in the documents of 0.14.0 and earlier, which also lack the two fields before it."""
 
 
 class _StoredDocument(_Document):
@@ -290,7 +303,8 @@ def encode_entry(entry: QueueEntry) -> str:
     """Encode the JSON document of an entry."""
     envelope = entry.envelope
     origin = entry.written_by
-    implied = imply_origin(envelope.sender, entry.first_client or f" {entry.user}", entry.stranger, origin.selected)
+    first_client = entry.submitter if entry.trace or entry.parent_id else ""
+    implied = imply_origin(envelope.sender, _read_login(first_client, entry.user), entry.stranger, origin.selected)
     return to_json(
         _Document(
             envelope.sender,
@@ -310,12 +324,14 @@ def encode_entry(entry: QueueEntry) -> str:
             origin.selected,
             find_message_id(entry.received_field + entry.data.header),
             entry.subject,
-            entry.first_client,
+            first_client,
             entry.original,
             entry.generation,
             entry.is_unedited,
             None if origin == implied else origin,
             entry.parent_id,
+            entry.kind,
+            entry.client_address,
         )
     )
 
@@ -352,6 +368,8 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
     queue_id, global_id, received_at, expires_at, size_bytes, spooled, document = row
     try:
         fields = from_json(document, _DOCUMENT)
+        if fields.client_address is None:
+            _complete_old(fields)
         has_events = fields.body_type == EVENTS_BODY_TYPE
         envelope = Envelope(
             sender=fields.sender,
@@ -375,12 +393,13 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
             received_field=fields.received_field.encode("latin-1"),
             client=fields.client,
             written_by=fields.written_by or _imply_origin(fields),
-            first_client=fields.first_client,
+            client_address=fields.client_address or "",
             has_events=has_events,
             original=fields.original,
             generation=fields.generation,
             is_unedited=fields.is_unedited,
-            parent_id=fields.parent_id or old_rows.read_parent_id(fields.client),
+            parent_id=fields.parent_id,
+            kind=fields.kind,
         )
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise CorruptRow(f"entry {queue_id}: {describe_error(error)}") from error
@@ -388,9 +407,22 @@ def decode_entry(row: Row, body: Row | None, find_file: FindFile) -> QueueEntry:
 
 def _imply_origin(fields: _Document) -> Origin:
     """Return the origin of a document that states none."""
-    if old_rows.has_strangers_text(fields.client):
-        return Origin(fields.sender, stranger=True, stranger_wrote_from=True)
-    return imply_origin(fields.sender, fields.first_client or f" {fields.user}", fields.stranger, fields.selected)
+    return imply_origin(fields.sender, _read_login(fields.first_client, fields.user), fields.stranger, fields.selected)
+
+
+def _read_login(first_client: str, user: str) -> str:
+    return Submitter.decode(first_client).login if first_client else user
+
+
+def _complete_old(fields: _Document) -> None:
+    """Fill in the fields that an earlier release has stored only as text."""
+    fields.parent_id = old_rows.read_parent_id(fields.client)
+    is_from_peer = bool(fields.trace)
+    fields.kind, fields.client_address = old_rows.read_submitter(
+        fields.first_client, fields.client, is_from_peer=is_from_peer
+    )
+    if fields.written_by is None and old_rows.has_strangers_text(fields.client):
+        fields.written_by = Origin(fields.sender, stranger=True, stranger_wrote_from=True)
 
 
 def decode_body(size_bytes: int, spooled: str | None, body: Row, find_file: FindFile) -> MailData:

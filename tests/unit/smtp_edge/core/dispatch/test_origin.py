@@ -1,15 +1,17 @@
 """Who has written a message is decided once. It is stored, transferred, inherited, and shown to sinks."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from router.policy import RouteTable
 from smtp_edge.core.dispatch.transfer import NO_RECORD, build_transfer, read_record, receive_origin
 from smtp_edge.core.queue.classify import Classifier
-from smtp_edge.core.queue.entry import Claim, QueueEntry
+from smtp_edge.core.queue.entry import Claim, EntryKind, QueueEntry
 from smtp_edge.core.queue.sql.schema.rows import decode_entry, encode_entry
 from smtp_edge.envelope import Client, Envelope, Origin, Recipient
 from smtp_edge.sinks import testing
@@ -34,13 +36,35 @@ def build_claim(origin: Origin, **changes: object) -> Claim:
     return Claim(new.entry.but(**{"trace": (), "written_by": origin} | changes), new.deliveries[0], 1)
 
 
-def store_and_load(entry: QueueEntry) -> QueueEntry:
-    return decode_entry(("Q1", "", 0, 0, 0, None, encode_entry(entry)), None, Path)
+def store_and_load(entry: QueueEntry, *, is_old: bool = False) -> QueueEntry:
+    """With `is_old`, the document lacks the fields that 0.14.0 does not write."""
+    lacking = ("parent_id", "kind", "client_address") if is_old else ()
+    fields = {name: value for name, value in json.loads(encode_entry(entry)).items() if name not in lacking}
+    return decode_entry(("Q1", "", 0, 0, 0, None, json.dumps(fields)), None, Path)
 
 
-@given(ORIGINS, st.sampled_from([(), (NODE,)]), st.sampled_from(["", "192.0.2.1 ", "192.0.2.1 sue"]))
-def test_the_queue_keeps_the_origin(origin: Origin, trace: tuple[str, ...], first_client: str) -> None:
-    assert store_and_load(build_claim(origin, trace=trace, first_client=first_client).entry).written_by == origin
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize(
+    ("client", "trace", "parent_id", "kind", "address"),
+    [
+        ("192.0.2.1 a.example", (), "", EntryKind.CLIENT, "192.0.2.1"),
+        ("192.0.2.9 peer.example", (NODE,), "", EntryKind.CLIENT, "192.0.2.1"),
+        ("192.0.2.9 peer.example", (NODE,), "", EntryKind.DOUBLE_BOUNCE, ""),
+        ("report on Q0", (), "", EntryKind.REPORT, ""),
+        ("notice of held mail", (), "", EntryKind.HOLD_NOTICE, ""),
+        ("sink lists", (), "", EntryKind.SINK, ""),
+        ("expansion of Q0", (), "Q0", EntryKind.REPORT, ""),
+    ],
+)
+def test_the_queue_keeps_who_has_made_a_message(client, trace, parent_id, kind, address, is_old) -> None:
+    facts = {"client": client, "trace": trace, "parent_id": parent_id, "kind": kind, "client_address": address}
+    loaded = store_and_load(build_claim(Origin(SENDER), **facts).entry, is_old=is_old)
+    assert {name: getattr(loaded, name) for name in facts} == facts
+
+
+@given(ORIGINS, st.sampled_from([(), (NODE,)]), st.sampled_from(["", "Q0"]))
+def test_the_queue_keeps_the_origin(origin: Origin, trace: tuple[str, ...], parent_id: str) -> None:
+    assert store_and_load(build_claim(origin, trace=trace, parent_id=parent_id).entry).written_by == origin
 
 
 @given(ORIGINS)
@@ -51,7 +75,7 @@ def test_a_transfer_keeps_the_origin(origin: Origin) -> None:
 
 def test_a_sinks_mail_that_an_earlier_release_has_marked_stays_a_strangers() -> None:
     entry = build_claim(Origin(SENDER), client="sink lists for a stranger").entry
-    assert store_and_load(entry).written_by == Origin(SENDER, stranger=True, stranger_wrote_from=True)
+    assert store_and_load(entry, is_old=True).written_by == Origin(SENDER, stranger=True, stranger_wrote_from=True)
 
 
 class Watcher(Sink):

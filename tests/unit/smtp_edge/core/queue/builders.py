@@ -74,6 +74,7 @@ def build_new(
         global_id=f"node-x/{queue_id}",
         received_field=b"Received: from \xfcber by here\r\n",
         client="192.0.2.1 mail.sender.example",
+        client_address="192.0.2.1",
         written_by=Origin("a@sender.example", "sue"),
     )
     deliveries = tuple(

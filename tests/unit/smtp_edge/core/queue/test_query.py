@@ -141,7 +141,7 @@ def test_providers_and_overflow_are_counted_in_fields_that_earlier_releases_igno
         ({}, 1),
         ({"written_by": Origin.of_client("", "", True)}, 0),
         ({"generation": 1}, 0),
-        ({"first_client": "192.0.2.7", "original": Original("spam@example.com", ())}, 0),
+        ({"parent_id": "Q1", "original": Original("spam@example.com", ())}, 0),
     ],
 )
 def test_only_the_bounces_that_no_stranger_can_cause_are_kept_for_a_senders_run(changes, count) -> None:

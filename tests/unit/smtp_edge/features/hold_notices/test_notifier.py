@@ -8,8 +8,7 @@ from datetime import timedelta
 import pytest
 
 from smtp_edge.base.storage.errors import StoreError
-from smtp_edge.core.queue.derive import HOLD_NOTICE
-from smtp_edge.envelope import Client
+from smtp_edge.envelope import Client, Transfer
 from smtp_edge.features.hold_notices import notifier
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 
@@ -20,17 +19,17 @@ async def bench(tmp_path):
         yield running
 
 
-async def hold(bench, subject, client="192.0.2.1"):
+async def hold(bench, subject, transfer=None):
     received = message(body=f"Subject: {subject}\r\n\r\nsecret\r\n".encode())
     held = ((received.envelope.recipients[0], "a virus"),)
-    await bench.acceptor.accept(replace(received, held=held, client=Client(client)))
+    await bench.acceptor.accept(replace(received, held=held, client=Client("192.0.2.1"), transfer=transfer))
 
 
 async def check(bench, folder, minutes, *, is_full=False):
     """Return the text of the notice that a node sends which has just started, so many minutes from now."""
     texts = []
 
-    async def submit(mail, _author):
+    async def submit(mail, _author, _kind):
         if is_full:
             raise StoreError("full")
         texts.append(email.message_from_bytes(mail.content, policy=email.policy.default).get_content())
@@ -56,7 +55,7 @@ async def test_later_notices_wait_for_an_hour_and_have_only_new_holds(bench, tmp
 
 
 async def test_a_held_notice_causes_no_notice(bench, tmp_path):
-    await hold(bench, "1 new message is held", client=HOLD_NOTICE)
+    await hold(bench, "1 new message is held", Transfer("b/Q1/0", ("b",), submitter="notice "))
     assert not await check(bench, tmp_path, 0)
 
 

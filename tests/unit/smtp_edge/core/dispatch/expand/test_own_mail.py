@@ -13,7 +13,7 @@ from smtp_edge.core.dispatch import dsn
 from smtp_edge.core.dispatch.dsn import build_dsn
 from smtp_edge.core.dispatch.originator import build_data
 from smtp_edge.core.queue.derive import is_report
-from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult
+from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult, Submitter
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
 from smtp_edge.features.builtin_sinks.dkim import DKIM
@@ -271,7 +271,7 @@ async def test_a_peer_recognises_a_report_and_a_double_bounce(tmp_path: Path) ->
     failed = [RecipientResult(Recipient(GONE), RecipientAction.FAILED, NO)]
     for _ in ("bounce", "double bounce"):
         built = build_dsn(reporter, entry, failed, (), at=entry.received_at).entry
-        entry = replace(built, client="192.0.2.1 peer", trace=("b" * 32,), first_client=built.submitter)
+        entry = replace(built, client="192.0.2.1 peer", trace=("b" * 32,), kind=Submitter.decode(built.submitter).kind)
         assert is_report(entry)
     assert build_dsn(reporter, entry, failed, (), at=entry.received_at) is None
 
