@@ -63,7 +63,7 @@ async def build_successor(context: Context, claim: Claim, at: datetime, holds: t
 def _describe_author(entry: QueueEntry) -> tuple[Client, tuple[str, ...]]:
     """Return the client that the rules of sinks see, and the events at which the message has passed them."""
     origin = entry.written_by
-    address = entry.submitter.partition(" ")[0]
+    address = entry.client_address
     if Endpoint(address).address is None:
         return OWN_CLIENT, ("originate",)
     client = Client(address, user=origin.user)

@@ -24,7 +24,7 @@ from smtp_edge.core.dispatch.queue_position import AFTER_ATTEMPT, EARLIER, Queue
 from smtp_edge.core.queue.entry import Claim, DeliveryState, EndKind, HistoryNote, MessageHistory, QueuedDelivery
 from smtp_edge.core.queue.history_events import HistoryEvent, add_reading
 from smtp_edge.core.queue.search.selection import Damaged
-from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Hold, Holder, MissedByRemoval, reword_hold
+from smtp_edge.core.queue.wait import BY_OPERATOR, SINK_FAILURES_MAX, Hold, Holder, MissedByRemoval
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
 FINISHED = "nothing: this node has finished with it"
@@ -319,7 +319,7 @@ def _explain_hold(history: MessageHistory, delivery: QueuedDelivery, separator: 
     if not orders or orders[-1].event == HistoryEvent.RELEASED or len(wait.holds) > 1:
         words = wait.describe_holds()
         return f"it is {words}" if wait.held_by and wait.holds[0] == BY_OPERATOR else f"it is held: {words}"
-    return f"it is held since {convert.convert_time(orders[-1].at)}{separator} {reword_hold(orders[-1].detail)}"
+    return f"it is held since {convert.convert_time(orders[-1].at)}{separator} {orders[-1].detail}"
 
 
 def _describe_refusal(delivery: QueuedDelivery) -> str:

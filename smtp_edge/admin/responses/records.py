@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from router.decision import HopKind
 from router.hop_ids import name_hop
+from router.waiting import WaitReason
 from smtp_edge.admin.responses.convert import convert_time, name_departure, word_attempt
 from smtp_edge.admin.responses.lateness import explain_lateness
 from smtp_edge.base.monitoring.amounts import join_some
@@ -24,7 +25,6 @@ from smtp_edge.core.queue.search.query import COPIES_MAX, Status
 from smtp_edge.core.queue.sql.finding.messages import FoundMail
 from smtp_edge.core.queue.sql.finding.refusals import FoundRefusal
 from smtp_edge.core.queue.sql.schema.rows import clean_text
-from smtp_edge.core.queue.wait import reword_hold
 from smtp_edge.features.canary.record import Outage
 from smtpmesh.admin.v1 import admin_pb2 as pb
 
@@ -200,9 +200,9 @@ class _Outcomes:
         else:
             departure = name_departure(delivery)
             hop = "" if ending.ordered_by or departure else delivery.last_hop  # no attempt has ended the delivery
-            outcome = self._build(
-                _name_status(ending.kind), addresses + [UNNAMED] * fate.has_unnamed, hop, reply, ending.at
-            )
+            is_restored = ending.kind is EndKind.DELIVERED and delivery.wait.reason is not WaitReason.ANSWERED
+            at = None if is_restored else ending.at  # a restore finds out only that the mail had ended
+            outcome = self._build(_name_status(ending.kind), addresses + [UNNAMED] * fate.has_unnamed, hop, reply, at)
             meant = [address for address in addresses if address in named] or addresses
             outcome.cause = explain_lateness(delivery, self._histories.list_common(meant))
             outcome.departure = departure
@@ -299,7 +299,6 @@ def _rank_report(late: LateOutcome) -> tuple[bool, bool]:
 
 
 def _show_reply(reply: str, hop: str) -> str:
-    reply = reword_hold(reply)
     return strip_credit(reply) if hop.startswith(_PEER) else reply
 
 
@@ -343,7 +342,7 @@ class _Timeline:
                 next_hop=name_hop(shown.hop, names),
                 reply=_show_reply(shown.reply, shown.hop),
                 reading=shown.reading,
-                detail=clean_text(reword_hold(shown.detail)),
+                detail=clean_text(shown.detail),
                 words=clean_text(shown.words),
                 recipients=map(clean_text, shown.recipients[:NAMED_MAX]),
             )
@@ -382,7 +381,8 @@ class _Timeline:
         """Name the recipients of an event, unless they are all, or its detail has them."""
         if not addresses:
             is_move = note.event in (HistoryEvent.ADOPTED, HistoryEvent.MOVED)
-            return UNCERTAIN if self._is_narrowed and len(self._mail.deliveries) > 1 and not is_move else ""
+            parts = self._mail.entry.envelope.recipients if note.facts.notice else self._mail.deliveries
+            return UNCERTAIN if self._is_narrowed and len(parts) > 1 and not is_move else ""
         if len(addresses) == self._whole_count or note.event in LATE_EVENTS:
             return ""
         return f"for {join_some(addresses, NAMED_MAX)}"

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from router.decision import OutcomeKind
 from router.value import replace
-from router.waiting import WaitReason
+from router.waiting import Obstacle, WaitReason
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.queue.entry import (
     NO_FACTS,
@@ -33,6 +33,7 @@ from smtp_edge.core.queue.history_events import (
     NoticeDetail,
     split_reading,
 )
+from smtp_edge.core.queue.wait import Wait
 
 UNTRACED_PATTERNS = (f'%"client":"{EXPANSION_CLIENT}%', '%"original":%')
 """The document of mail to the targets of aliases that are not recorded matches the first LIKE pattern only."""
@@ -42,6 +43,7 @@ _RECIPIENTS = re.compile(r'delivery (\d+) to ((?>"(?:[^"\\]|\\.)*+"|.)*?)(?: and
 _NOTICE = re.compile(r"DSN (\S+) (.*)")
 _EXPANSION = re.compile(r".* to \d+ recipients: (.*)")
 _ADOPTION = re.compile(r"from ([^\s,]+)")
+_HELD_SENDER = re.compile(r"\bthe sender (sender|user|domain|client):")
 _OUTCOMES = frozenset(kind.value for kind in OutcomeKind)
 _ORDERS = {HistoryEvent.REMOVED: EndKind.REMOVED, HistoryEvent.BOUNCED: EndKind.BOUNCED}
 
@@ -62,6 +64,17 @@ def has_strangers_text(client: str) -> bool:
     return client.endswith(" for a stranger")
 
 
+def add_obstacle(wait: Wait) -> Wait:
+    """Return a record with the obstacle that its reply words, if its reason alone does not tell it from a sink's."""
+    if wait.obstacle or wait.reason is not WaitReason.NO_HOP:
+        return wait
+    for obstacle in (obstacle for obstacle in Obstacle if obstacle.reason is wait.reason):
+        pattern = re.escape(obstacle).replace(r"\{hop\}", r"\S+").replace(r"\{detail\}", "(.*)")
+        if found := re.match(pattern, wait.reply, re.DOTALL):
+            return replace(wait, obstacle=obstacle.name, obstacle_detail="".join(found.groups()))
+    return wait
+
+
 def read_own_reply(detail: str) -> str:
     """Return the reply in the detail of a row that names some recipients, or an empty string."""
     found = _RECIPIENTS.fullmatch(detail)
@@ -77,6 +90,8 @@ def read_note(note: HistoryNote) -> HistoryNote:
         addresses = tuple(name.removesuffix(",") for name in _ADDRESS.findall(names))
         reply, reading = split_reading(text)
         return replace(note, reply=reply, facts=NoteFacts(int(copy), addresses, int(more or 0), reading=reading))
+    if note.event == HistoryEvent.HELD:
+        return replace(note, detail=_HELD_SENDER.sub(r"the \1 ", note.detail))
     return replace(note, facts=_read_facts(note.event, note.detail))
 
 

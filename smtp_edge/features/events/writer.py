@@ -19,7 +19,7 @@ from smtp_edge.base.monitoring.problems import Problems
 from smtp_edge.base.smtp.headers.message_id import find_message_id
 from smtp_edge.config.sections.events import EVENTS_PER_ENTRY, EventSettings, EventType
 from smtp_edge.core.dispatch.dsn import Reporter
-from smtp_edge.core.dispatch.dsn.obstacles import reword_for_sender
+from smtp_edge.core.dispatch.dsn.obstacles import word_for_sender
 from smtp_edge.core.queue.derive import is_report
 from smtp_edge.core.queue.entry import (
     Claim,
@@ -78,9 +78,13 @@ def list_events(claim: Claim, settlement: Settlement) -> Iterator[Event]:
         if fate.state is DeliveryState.RELAYED and not settlement.hop:  # aliases or lists have replaced recipients
             kept = {item.address for new in settlement.reports for item in new.entry.envelope.recipients}
             recipients = [item for item in recipients if item.address not in kept]
-        is_expired = fate.state is DeliveryState.EXPIRED
-        reply = f"expired in the queue; last: {reword_for_sender(fate.reply)}" if is_expired else fate.reply
+        reply = _describe_expiry(fate, settlement) if fate.state is DeliveryState.EXPIRED else fate.reply
         yield from (Event(kind, item.address, reply, exit_name) for item in recipients)
+
+
+def _describe_expiry(fate: RecipientOutcome, settlement: Settlement) -> str:
+    wait = None if settlement.fates or settlement.attempted else settlement.wait
+    return f"expired in the queue; last: {word_for_sender(wait).summary if wait else fate.reply}"
 
 
 def _classify(state: DeliveryState, claim: Claim, settlement: Settlement, to_peer: bool) -> EventType | None:

@@ -113,7 +113,9 @@ class HeldMail:
                 for name, claims in by_name.items():
                     hold = Hold(Holder.STOP, name)
                     stop = self._stops.orders.get(name)
-                    order = QueueOrder(OrderAction.HOLD, UNFINISHED, stop.by if stop else "", str(hold), hold=hold)
+                    order = QueueOrder(
+                        OrderAction.HOLD, UNFINISHED, stop.by if stop else "", hold.describe(), hold=hold
+                    )
                     under_way += (await self._commands.apply(order, claims)).under_way
         return under_way
 

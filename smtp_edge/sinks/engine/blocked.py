@@ -40,6 +40,8 @@ class Blocked(Unreachable):
     cause: WaitReason = WaitReason.NO_HOP
     obstacle: Obstacle | None = None
     """The router's exact reason, if the answer is the router's."""
+    detail: str = ""
+    """What the obstacle quotes."""
     closed: tuple[str, ...] = ()
     """The ids of the hops that are closed to this delivery, but not to all mail of its class."""
     awaits: str = ""
@@ -72,6 +74,7 @@ class Blocked(Unreachable):
             reason=str(no_hop),
             cause=no_hop.reason,
             obstacle=no_hop.obstacle,
+            detail=no_hop.detail,
             closed=no_hop.closed,
             size_class=no_hop.size_class or 0,
             whole_class=whole_class and no_hop.size_class is None,

@@ -29,8 +29,8 @@ class OwnHistories:
         self._unnamed = defaultdict[int | None, list[int]](list)
         """The rows without recipients, by their delivery."""
         self._named = defaultdict[str, list[int]](list)
-        self._parents: dict[int | None, tuple[int | None, int]] = {}
-        """For a delivery that was split off, its parent and the row of the division."""
+        self._inherited: dict[int | None, tuple[int, ...]] = {}
+        """For a delivery that was split off, the rows without recipients that its parent had by then."""
         self._last: dict[str, tuple[int | None, int]] = {
             recipient.address: (delivery.copy, len(history.notes))
             for delivery in history.deliveries
@@ -57,9 +57,9 @@ class OwnHistories:
                 self._last[address] = facts.copy, position
         if not facts.recipients and note.event != HistoryEvent.DIVIDED:
             self._unnamed[facts.copy].append(position)
-        for part in facts.parts:
-            if facts.copy is not None and facts.copy < part:
-                self._parents[part] = facts.copy, position
+        if facts.parts and facts.copy is not None:
+            earlier = (*self._inherited.get(facts.copy, ()), *self._unnamed[facts.copy])
+            self._inherited.update(dict.fromkeys(facts.parts, earlier))
 
     def _keep_of_delivery(self, attempt: HistoryNote, positions: Sequence[int]) -> list[int]:
         copy = attempt.facts.copy
@@ -107,9 +107,9 @@ class OwnHistories:
         copy, end = self._last.get(address, (None, len(self._notes)))
         if self._is_single:
             yield from (position for position in self.of_message if position <= end)
-        while copy is not None:
+        if copy is not None:
+            yield from self._inherited.get(copy, ())
             yield from (position for position in self._unnamed.get(copy, ()) if position <= end)
-            copy, end = self._parents.get(copy, (None, 0))
 
     def _find_reply(self, attempt: int, own: dict[int, HistoryNote]) -> int | None:
         """Return the row with a recipient's reply to an attempt, or None if no row is certain to have it."""

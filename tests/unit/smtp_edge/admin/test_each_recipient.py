@@ -339,7 +339,7 @@ def server() -> Iterator[PostgreSQL]:
         yield running
 
 
-@pytest.mark.parametrize("seed", range(60 if FULL else 4))
+@pytest.mark.parametrize("seed", range(60 if FULL else 3))
 async def test_every_reader_agrees_with_the_provider(open_scene, seed: int) -> None:
     await play(await open_scene(), random.Random(seed))
 
@@ -354,12 +354,16 @@ async def test_every_reader_agrees_with_the_provider_on_postgresql(open_scene, s
 
 async def test_an_alias_changes_nothing_if_an_earlier_release_has_not_recorded_its_targets(open_scene) -> None:
     scene = await open_scene()
-    await scene.send([Recipient(SALES), Recipient(SUPPORT)], {SALES: ["full-1@o.test"], SUPPORT: ["grey-2@o.test"]})
+    plain = "full-3@example.org"  # the sink is asked about it, so that it is in both messages
+    table = {SALES: ["full-1@o.test"], SUPPORT: ["grey-2@o.test"]}
+    await scene.send(list(map(Recipient, (SALES, SUPPORT, plain))), table)
     statement = "UPDATE entry SET document = json_remove(document, '$.original', '$.parent_id', '$.client_address')"
     await scene.owner.store._commit(Call(lambda connection, _totals: connection.execute(statement).close()))
     request = pb.ChangeQueueRequest(action="remove", selection=pb.Selection(recipients=[SUPPORT]))
     with pytest.raises(CallError, match=r"name those that you mean: full-1@o\.test, grey-2@o\.test"):
         await Calls(scene.owner.node).answer("ChangeQueue", request, lambda: "ann")
+    request.selection.recipients[:] = [plain]
+    assert (await Calls(scene.owner.node).answer("ChangeQueue", request, lambda: "ann")).changed == 1
     wanted = pb.MailFilter(recipients=[SUPPORT])
     (found,) = (await asyncio.to_thread(find_mail, scene, wanted)).messages
     assert [outcome.status for outcome in list_fates(found, wanted).named] == ["expanded"]

@@ -23,9 +23,9 @@ from smtp_edge.admin.client.times import parse_period
 from smtp_edge.config.own_classes import EXPANSION
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
 from smtp_edge.core.dispatch.settle.settlement import plan_settlement
-from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, NewEntry, Settlement
+from smtp_edge.core.queue.entry import NO_FACTS, Claim, DeliveryState, HistoryNote, NewEntry, Settlement
 from smtp_edge.core.queue.history_events import AdoptionDetail, ExpansionDetail, NoticeDetail, RecipientsDetail
-from smtp_edge.core.queue.notes import note_adoption, note_expansion
+from smtp_edge.core.queue.notes import note_adoption, note_expansion, note_notice
 from smtp_edge.core.queue.old_rows import read_note, read_parent_id
 from smtp_edge.core.queue.queue_ids import QueueIds
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
@@ -92,7 +92,8 @@ def arrive(served: Served, *addresses: str, before: NewEntry | None = None, clie
     (claim,) = served.run(served.view.store.put(new)).claims
     if end:
         end.setdefault("notes", (HistoryNote(now, "relayed", end["hop"], end["reply"]),))
-        settlement = build_end(claim, **end | {"notes": tuple(map(read_note, end["notes"]))})
+        notes = tuple(read_note(note) if note.facts is NO_FACTS else note for note in end["notes"])
+        settlement = build_end(claim, **end | {"notes": notes})
         served.run(served.view.store.settle([settlement]))
         served.view.store.tally.add_settled(claim, settlement, now)
     return new
@@ -283,18 +284,18 @@ def test_a_timeline_explains_partial_results_and_bounces(served: Served) -> None
     notes = (
         HistoryNote(at, "relayed", "host:up", "250 ok", "accepted up[192.0.2.1]:25 0.017s ; bob@x.test: 550 unknown"),
         HistoryNote(at, "failed", "host:up", detail=str(RecipientsDetail(0, ("bob@x.test",), 0, "550 unknown"))),
-        HistoryNote(at, "bounced", detail=str(NoticeDetail("10bURay217nnSOgz", ("failed",)))),
-        HistoryNote(at, "bounced", detail=str(NoticeDetail("10bURay218nnSOgz", ("delayed",)))),
+        note_notice(at, NoticeDetail("10bURay217nnSOgz", ("failed",)), ["bob@x.test"]),
+        note_notice(at, NoticeDetail("10bURay218nnSOgz", ("delayed",))),
     )
     arrive(served, "ann@x.test", "bob@x.test", hop="host:up", reply="250 ok", notes=notes)
     (message,) = find_mail(TwoNodes(served, served), pb.MailFilter(words=["bob@x.test"]), with_events=True).messages
     assert list(message.first.recipients) == ["bob@x.test", "ann@x.test"]
-    assert [event.event for event in message.timeline] == ["accepted", "failed"]
+    assert [event.event for event in message.timeline] == ["accepted", "failed", "bounced"]
     (message,) = find_mail(TwoNodes(served, served), pb.MailFilter(), with_events=True).messages
     assert [(event.event, event.detail) for event in message.timeline[2:]] == [
         ("failed", "for bob@x.test: 550 unknown"),
-        ("bounced", "the bounce to the sender has the id 10bURay217nnSOgz"),
-        ("notified", "message 10bURay218nnSOgz tells the sender that the mail is delayed"),
+        ("bounced", "for bob@x.test; the bounce to the sender has the id 10bURay217nnSOgz"),
+        ("notified", "for ann@x.test; message 10bURay218nnSOgz tells the sender that the mail is delayed"),
     ]
 
 

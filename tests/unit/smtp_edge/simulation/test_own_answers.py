@@ -117,7 +117,9 @@ def test_the_timeline_says_for_whom_a_host_has_accepted_a_message(mesh):
     mesh.answer("provider", HostReply(REFUSALS[0], recipient="ann@example.org"))
     mesh.send("a", ["ann@example.org", "bob@example.org"])
     mesh.run(5)
-    (message,) = find_mail(Cluster(mesh), pb.MailFilter(words=["ann@example.org"]), with_events=True).messages
+    (own,) = find_mail(Cluster(mesh), pb.MailFilter(words=["ann@example.org"]), with_events=True).messages
+    assert [event.event for event in own.timeline] == ["accepted", "deferred"]
+    (message,) = find_mail(Cluster(mesh), pb.MailFilter(), with_events=True).messages
     (delivered,) = [event for event in message.timeline if event.event == "delivered"]
     assert delivered.detail.startswith("for bob@example.org; ")
 

@@ -46,7 +46,9 @@ def test_mail_for_an_alias_needs_the_login_of_any_route_that_its_targets_may_tak
 @pytest.mark.parametrize(
     ("rule", "is_refused"), [("auth=shop", True), ("AUTH = shop", True), ("rcpt to=author@example.org", False)]
 )
-def test_a_transport_table_needs_the_login_if_its_rule_has_that_key(tmp_path: Path, rule: str, is_refused: bool) -> None:
+def test_a_transport_table_needs_the_login_if_its_rule_has_that_key(
+    tmp_path: Path, rule: str, is_refused: bool
+) -> None:
     sink = f'sink = [{{ use = "transport", rule = "{rule}", with = {{ tables = ["inline:{{a.test=smtp:}}"] }} }}]'
     routes = read_routes(tmp_path, NODE.replace("CONDITION", CONDITIONS[0]) + sink)
     assert ("the sink transport may name other hosts" in compare(routes, "bob")) == is_refused

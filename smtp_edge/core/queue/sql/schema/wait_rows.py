@@ -25,6 +25,7 @@ from router.priority import Priority
 from router.value import replace
 from router.waiting import WaitReason
 from smtp_edge.base.monitoring.error_text import describe_error
+from smtp_edge.core.queue import old_rows
 from smtp_edge.core.queue.entry import DeliveryState, Ending, EndKind, QueuedDelivery, Settlement, to_us
 from smtp_edge.core.queue.sql.schema.connection import Connection
 from smtp_edge.core.queue.sql.schema.rows import (
@@ -149,7 +150,7 @@ def decode_record(state: str, class_id: str, text: str, reason: str, holds: str,
         return parse_ending(text, relayed=state == RELAYED)
     wait = NO_WAIT
     if rest:
-        wait = msgspec.convert(json.loads(rest) | {"reason": reason}, Wait)
+        wait = old_rows.add_obstacle(msgspec.convert(json.loads(rest) | {"reason": reason}, Wait))
     if wait.chosen_class and wait.chosen_class != class_id:  # its route was removed, or release 0.1.0 moved it
         wait = replace(wait, chosen_class="")
     if checksum != _compute_checksum(text):

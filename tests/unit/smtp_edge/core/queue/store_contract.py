@@ -25,6 +25,7 @@ from smtp_edge.core.queue.entry import (
     EarlyMark,
     KnownRequest,
     NewEntry,
+    NoteFacts,
     OperatorDecision,
     Reclassification,
     Settlement,
@@ -598,7 +599,7 @@ class StoreContract:
         assert found is not None
         assert found == await store.history(new.entry.global_id)
         assert [note.event for note in found.notes] == ["received", "attempt", "relayed"]
-        assert found.notes[1] == build_note("attempt", 1)
+        assert found.notes[1] == replace(build_note("attempt", 1), facts=NoteFacts(copy=0))
         assert found.deliveries[0].state is DeliveryState.RELAYED
         assert found.entry.envelope == new.entry.envelope
         assert await store.history("unknown") is None

@@ -12,7 +12,7 @@ HEADER = b"Received: by b (smtpmesh) with ESMTP id 1\r\n\tfor <secret@exit.examp
 DATA = MailData(len(HEADER), HEADER, header=HEADER)
 TARGET = Recipient("secret@exit.example", orcpt=build_orcpt("ann+x@example.org"))
 REFUSAL = Reply(550, "SECRET is unknown at exit.example", "5.1.1")
-FORWARDED = {"client": "expansion of 1"}
+FORWARDED = {"parent_id": "1"}
 
 
 @pytest.mark.parametrize("origin", [FORWARDED, {"trace": ("peer",)}])

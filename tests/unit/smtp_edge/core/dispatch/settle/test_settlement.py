@@ -4,6 +4,7 @@ import random
 import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 
@@ -12,8 +13,10 @@ from router.refusals.objections import Objection
 from router.waiting import FULL_LINES, NoHop, Obstacle, WaitReason
 from smtp_edge.base.smtp.peer_extension import parse_transfer
 from smtp_edge.core.dispatch.dsn import Reporter, Reporting
+from smtp_edge.core.dispatch.dsn.obstacles import word_for_sender
 from smtp_edge.core.dispatch.settle.settlement import plan_parking, plan_settlement
 from smtp_edge.core.queue.entry import Claim, DeliveryState, HistoryNote, QueuedDelivery, QueueEntry, Settlement
+from smtp_edge.core.queue.old_rows import add_obstacle
 from smtp_edge.core.queue.retry_schedule import RetryPolicy
 from smtp_edge.core.queue.wait import Wait
 from smtp_edge.core.queue.waking import is_helped
@@ -265,7 +268,9 @@ def test_delay_is_reported_once() -> None:
     assert second.reports == ()
 
 
-def park(what: Claim, *, for_good: str = "", at: datetime = AT, reason: str = "hold: no path") -> Settlement:
+def park(
+    what: Claim, *, for_good: str = "", at: datetime = AT, reason: str = "hold: no path", **why: Any
+) -> Settlement:
     return plan_parking(
         what,
         reason,
@@ -274,6 +279,7 @@ def park(what: Claim, *, for_good: str = "", at: datetime = AT, reason: str = "h
         next_attempt_at=at + timedelta(seconds=10),
         reporting=REPORTING,
         at=at,
+        **why,
     )
 
 
@@ -404,8 +410,9 @@ def test_an_expired_message_is_reported_with_what_kept_it() -> None:
 def test_the_sender_reads_no_term_of_the_router(obstacle: Obstacle, age: timedelta) -> None:
     no_hop = NoHop(obstacle, "host:main", "554 hold: on")
     old = claim(received_at=AT - age)
-    waiting = replace(old, delivery=replace(old.delivery, wait=Wait(no_hop.reason, str(no_hop))))
-    done = park(waiting, reason=str(no_hop))
+    wait = Wait(no_hop.reason, str(no_hop), obstacle=obstacle.name, obstacle_detail=no_hop.detail)
+    waiting = replace(old, delivery=replace(old.delivery, wait=wait))
+    done = park(waiting, reason=str(no_hop), cause=no_hop.reason, obstacle=obstacle, detail=no_hop.detail)
     report = (done.reports[0].entry.data.inline or b"").replace(b"\r\n", b" ")
     words = b" ".join(report.split())
     assert re.findall(rb"(?<!554 )hold:|host:main|no path|no slot", words) == []
@@ -478,6 +485,8 @@ def test_the_sender_is_not_told_the_faults_of_hosts() -> None:
         done = plan_parking(
             waiting,
             "hold: no path",
+            cause=WaitReason.NO_PATH,
+            obstacle=Obstacle.NO_PATH,
             faults=faults,
             for_good="",
             notes=(),
@@ -489,3 +498,9 @@ def test_the_sender_is_not_told_the_faults_of_hosts() -> None:
         assert "secret" not in repr((done.reply, done.told))
         waiting = replace(waiting, delivery=replace(waiting.delivery, wait=done.wait))
     assert "no server that takes this mail can be reached" in str(done.told[0].reply)
+
+
+@pytest.mark.parametrize("obstacle", Obstacle)
+def test_the_sender_reads_no_term_of_the_router_from_the_record_of_an_earlier_release(obstacle: Obstacle) -> None:
+    stored = Wait(obstacle.reason, obstacle.format(hop="host:main", detail="why"))
+    assert not re.search("hold:|policy:|host:main", word_for_sender(add_obstacle(stored)).reply)
