@@ -86,7 +86,9 @@ class HoldNotifier:
         if listed:
             reporter = self._context.configuration.reporting.reporter
             way = await Originator(self._context).foresee_notice(address, AUTHOR)
-            queue_id = await self._submit(build_notice(listed, count, address, reporter, at, way), AUTHOR, EntryKind.HOLD_NOTICE)
+            queue_id = await self._submit(
+                build_notice(listed, count, address, reporter, at, way), AUTHOR, EntryKind.HOLD_NOTICE
+            )
             # Event hold_notice.queued: A notice about mail that sinks hold was queued for `queue.hold_notices_to`.
             log.info("hold_notice.queued", queue_id=queue_id, messages=count)
         if held != before.keys:
