@@ -11,10 +11,10 @@ from operator import attrgetter
 
 from smtp_edge.base.monitoring.histogram import find_bucket
 from smtp_edge.core.queue.history_events import HistoryEvent
-from smtp_edge.core.queue.old_rows import read_parent_id
 from smtp_edge.core.queue.search.query import COPIES_MAX
 from smtp_edge.core.queue.search.searched_recipients import SearchedRecipients
 from smtpmesh.admin.v1 import admin_pb2 as pb
+lazy from smtp_edge.core.queue.old_rows import read_parent_id
 
 BY_URGENCY = (
     "held",
@@ -119,7 +119,7 @@ def list_expansions(records: Iterable[pb.MailRecord], parents: Iterable[pb.MailR
 
 def find_parent_id(record: pb.MailRecord) -> str:
     """Return the queue id of the message from which an alias or a list has made this one, or an empty string."""
-    return record.parent_id or read_parent_id(record.client)
+    return record.parent_id if record.HasField("parent_id") else read_parent_id(record.client)
 
 
 def _build_message(records: list[pb.MailRecord]) -> pb.FoundMessage:

@@ -64,6 +64,7 @@ def convert_refusal(refusal: FoundRefusal, node_name: str, *, with_events: bool)
         node_name=node_name,
         queue_id=refusal.queue_id,
         origin=refusal.queue_id,
+        parent_id="",
         received_at=at,
         sender=facts.sender,
         recipients=recipients,

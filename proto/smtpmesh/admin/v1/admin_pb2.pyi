@@ -3347,7 +3347,7 @@ class MailRecord(_message.Message):
     matches: _builtins.bool
     """the request's filter"""
     parent_id: _builtins.str
-    """the queue id of the message from which a list or an alias has made it"""
+    """the message from which a list or an alias has made it; absent at 0.14.0"""
     knows_sources: _builtins.bool
     """it is recorded from which of the client's addresses each recipient came"""
     @_builtins.property
@@ -3387,15 +3387,17 @@ class MailRecord(_message.Message):
         events: _abc.Iterable[Global___MailEvent] | None = ...,
         matches: _builtins.bool = ...,
         expanded_to: _abc.Iterable[_builtins.str] | None = ...,
-        parent_id: _builtins.str = ...,
+        parent_id: _builtins.str | None = ...,
         given: _abc.Iterable[_builtins.str] | None = ...,
         knows_sources: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_parent_id", b"_parent_id", "parent_id", b"parent_id"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "events", b"events", "expanded_to", b"expanded_to", "given", b"given", "knows_sources", b"knows_sources", "matches", b"matches", "message_id", b"message_id", "node_name", b"node_name", "origin", b"origin", "outcomes", b"outcomes", "parent_id", b"parent_id", "queue_id", b"queue_id", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "relays_before", b"relays_before", "sender", b"sender", "size_bytes", b"size_bytes", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_parent_id", b"_parent_id", "client", b"client", "events", b"events", "expanded_to", b"expanded_to", "given", b"given", "knows_sources", b"knows_sources", "matches", b"matches", "message_id", b"message_id", "node_name", b"node_name", "origin", b"origin", "outcomes", b"outcomes", "parent_id", b"parent_id", "queue_id", b"queue_id", "received_at", b"received_at", "recipient_count", b"recipient_count", "recipients", b"recipients", "relays_before", b"relays_before", "sender", b"sender", "size_bytes", b"size_bytes", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__parent_id: _TypeAlias = _typing.Literal["parent_id"]  # noqa: Y015
+    _WhichOneofArgType__parent_id: _TypeAlias = _typing.Literal["_parent_id", b"_parent_id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__parent_id) -> _WhichOneofReturnType__parent_id | None: ...
 
 Global___MailRecord: _TypeAlias = MailRecord  # noqa: Y015
 
