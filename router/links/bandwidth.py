@@ -52,7 +52,9 @@ WIDER_FACTOR = 2.5
 BANDWIDTH_KEPT_S = 600.0
 """A bandwidth is forgotten this long after its last sample."""
 DIP_S = 5.0
-"""A line whose bandwidth has halved is tested after this time. With more, it stays unused for longer after a dip."""
+"""A line is tested this long after a dip. With more, it stays unused for longer."""
+DIP_SHARE = 1 / 4
+"""A bandwidth below this share of the earlier one is a dip. With more, acknowledgements in lumps make one appear."""
 TRUSTED_FACTOR = 12
 """Any other result makes that time so many times as long. With less, more mail tests a line that stays narrow."""
 MOVING_S = 2.0
@@ -349,7 +351,7 @@ class Line:
             self._trusted_s = min(BANDWIDTH_KEPT_S, TRUSTED_FACTOR * self._trusted_s)
         self.bandwidth += (bytes_per_s - self.bandwidth) * (SAMPLE_WEIGHT if self.bandwidth else 1.0)
         self._peak_bytes_per_s = max(self._peak_bytes_per_s, self.bandwidth)
-        if self.bandwidth < self._peak_bytes_per_s / 2:
+        if self.bandwidth < DIP_SHARE * self._peak_bytes_per_s:
             self._trusted_s = DIP_S
         self._proven_bytes_per_s = self.bandwidth
         self.measured_at = now

@@ -170,7 +170,7 @@ def test_a_line_that_stays_narrow_is_tested_ever_more_rarely():
 def test_a_line_is_tested_again_soon_after_a_dip():
     network = Network(1_000_000)
     assert [measure_trusted_s(network) for _ in range(3)][-1] > 500
-    network.bytes_per_s = 250_000
+    network.bytes_per_s = 100_000
     assert [measure_trusted_s(network) for _ in range(2)] == pytest.approx([5, 60], abs=1.5)
 
 
