@@ -63,6 +63,8 @@ class GossipSession:
     sent_at: dict[int, float] = field(default_factory=dict)
     """When each of the last few hellos was sent, by sequence number, for measuring the round-trip time."""
     round_trip_s: float | None = None
+    shortest_trip_s: float = float("inf")
+    """The shortest round trip of a hello. It shows the distance, whatever the load of the line and the machines."""
     heard_back: int = 0
     """The sequence number of this node's latest hello that the peer has acknowledged."""
     heard_back_at: float = 0.0
@@ -144,6 +146,7 @@ class GossipSession:
             if sent_at is not None:
                 self.confirmed_at = sent_at
                 trip_s = max(0.0, now - sent_at - hello.held_ms / 1000)
+                self.shortest_trip_s = min(self.shortest_trip_s, trip_s)
                 before = self.round_trip_s
                 self.round_trip_s = trip_s if before is None else before + (trip_s - before) / 8
         return became_two_way

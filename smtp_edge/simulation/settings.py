@@ -21,10 +21,10 @@ from smtp_edge.sinks.api import EVENTS
 from smtp_edge.sinks.engine.chain import SinkError
 from smtp_edge.testing.errors import LeftOutWarning, RoutingLeftOutWarning
 
-QUEUE = QueueSettings(connect_timeout_s=1.0, given=frozenset({"copies"}))
+QUEUE = QueueSettings(connect_timeout_s=1.0, copies=1)
 """The default of `Mesh(queue=)`. A real node waits 10 s for a connection, and so for longer at a silent host.
 
-One copy counts as chosen, so that `health` does not advise a line for a file that the model does not have.
+It has one copy, so that a model shows only the mechanisms that it asks for.
 """
 EVENT_SINK = "smtp_edge.simulation.smtp.endpoint:ModelledWebhook"
 LEFT_OUT = ("[limits]", "[[access]]", "[[auth]]", "[[oauth]]", "[[tls]]", "[dns]", "[outbound]", "[mta_sts]")

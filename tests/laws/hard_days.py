@@ -309,7 +309,7 @@ class Provider:
 def play_hard_day(day: HardDay, seed: int = 1) -> Seen:
     """Play a day until all mail has its fate, or is overdue."""
     seen = Seen(day)
-    with Mesh(seed=seed, queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(seed=seed, queue=QueueSettings(copies=1), sample_s=0) as mesh:
         _declare(mesh, seen)
         for mail in day.mail:
             # A client whose node is being restarted comes back later.

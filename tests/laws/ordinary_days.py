@@ -35,7 +35,7 @@ ADDED_RATES = {"ses": SES_RATE, "azure": "30/minute", "resend": "2/second"}
 DAY_S = 120.0
 SHORT_QUOTA = "300 recipients/2 minutes"
 """Stands for a daily quota, so that a run sees it renewed."""
-SHORT_DAYS = QueueSettings(delay_notice_s=DAY_S / 6, lifetime_s=5 * DAY_S, retry_max_s=DAY_S / 6)
+SHORT_DAYS = QueueSettings(copies=1, delay_notice_s=DAY_S / 6, lifetime_s=5 * DAY_S, retry_max_s=DAY_S / 6)
 """The default times of the delay warning and the expiry, in days of that length."""
 MAILING_AT = 8.0
 MESSAGES_MAX = 150
@@ -164,7 +164,7 @@ def _draw_backlog(rng: random.Random) -> Day:
 def play_day(day: Day, seed: int = 1) -> Seen:
     """Play a day until all mail has arrived, or until it has had three times as long as the limits demand."""
     seen = Seen(day)
-    with Mesh(seed=seed, queue=SHORT_DAYS if day.is_backlog else QueueSettings(), sample_s=0) as mesh:
+    with Mesh(seed=seed, queue=SHORT_DAYS if day.is_backlog else QueueSettings(copies=1), sample_s=0) as mesh:
         _declare(mesh, seen)
         _submit_mailing(mesh, seen)
         nodes = itertools.cycle(day.singles_at)

@@ -35,7 +35,7 @@ def test_a_second_outage_proves_nothing_about_the_backlog_of_the_first():
 
 
 def test_mail_that_keeps_being_deferred_gets_one_turn_in_ten():
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings(retry_factor=1)) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1, retry_factor=1)) as mesh:
         mesh.host("main", limits=["5/second"], replies=[HostReply("450 4.1.2 Domain not found", recipient="gone*")])
         mesh.relay("a", ["main"])
         for number in range(30):

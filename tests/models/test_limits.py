@@ -35,7 +35,9 @@ class Cluster(Mesh):
     """Simulated nodes, with a record of their mail and their absences."""
 
     def __init__(self, dice: Dice) -> None:
-        super().__init__(seed=dice.randrange(1000), sample_s=0, queue=QueueSettings(retry_first_s=2, retry_max_s=5))
+        super().__init__(
+            seed=dice.randrange(1000), sample_s=0, queue=QueueSettings(copies=1, retry_first_s=2, retry_max_s=5)
+        )
         self.names = dice.pick("ab", "abc")
         self.away: dict[str, str] = {}
         self.arrivals: dict[str, list[Mail]] = defaultdict(list)

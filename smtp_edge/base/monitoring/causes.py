@@ -1346,16 +1346,15 @@ class Cause(enum.StrEnum):
             why none does. If the finding names links, repair them, or declare them closed with `mesh.no_direct_link`.
         """,
     )
-    COPIES_OFF = Entry(
-        name="copies-off",
+    PASSIVE_COPIES = Entry(
+        name="passive-copies",
         topic=Topic.COPIES,
         level=NOTE,
-        title="waiting mail is on one disk",
-        step='Write copies = "auto" into [queue], and restart.',
+        title="the mail of {} has passive copies",
+        step="Start that node. If its disk is lost, run `smtpmesh node forget`.",
         text="""
-            Waiting mail would be lost with a disk, although the cluster could keep
-            [second copies](second-copies.md#set-it-up). Write `copies = "auto"` into `[queue]`, and restart the nodes.
-            To keep one copy without this note, write `copies = 1`.
+            A node is away, and this one has [passive copies](second-copies.md#with-two-nodes) of its mail. Start that
+            node. If its disk is lost, `smtpmesh node forget` makes the copies [held mail](#old-copies).
         """,
     )
     TAKEOVER_UNCLEAR = Entry(

@@ -8,6 +8,7 @@ class CopiesState(enum.StrEnum):
     """Whether a node's waiting mail survives the loss of its disk, and why not. Gossip carries the values."""
 
     COPIED = "copied"
+    PASSIVE = "passive"
     DATABASE = "database"
     NO_KEEPER = "no-keeper"
     OFF = "off"
@@ -18,12 +19,38 @@ class CopiesState(enum.StrEnum):
 
 STATE_WORDS: dict[str, str] = {
     CopiesState.COPIED: "waiting mail has a second copy",
+    CopiesState.PASSIVE: "waiting mail has a passive copy, which arrives held after the loss of a disk",
     CopiesState.DATABASE: "waiting mail is in PostgreSQL",
     CopiesState.NO_KEEPER: "no other node has a copy of all waiting mail",
     CopiesState.OFF: "waiting mail has one copy, because queue.copies is 1",
     CopiesState.FEW_MACHINES: "waiting mail has one copy, because the cluster has fewer than three machines",
-    CopiesState.CLOSED_LINKS: "waiting mail has one copy, because mesh.no_direct_link leaves too few direct links",
+    CopiesState.CLOSED_LINKS: "waiting mail has one copy, because too many links are closed or are reserves",
     CopiesState.MISSING_LINKS: "waiting mail has one copy, because too few direct links between the machines work",
+}
+
+
+class KeeperReason(enum.StrEnum):
+    """What sets a node's keeper apart from the next best one. Gossip carries the values."""
+
+    ONLY = "only"
+    DIRECT = "direct"
+    ROUTES = "routes"
+    VOTES = "votes"
+    ZONE = "zone"
+    NEAR = "near"
+    EQUAL = "equal"
+    STAND_IN = "stand-in"
+
+
+REASON_WORDS: dict[str, str] = {
+    KeeperReason.ONLY: "no other node can keep them",
+    KeeperReason.DIRECT: "it has a direct link",
+    KeeperReason.ROUTES: "it may deliver the most mail",
+    KeeperReason.VOTES: "it can call a majority",
+    KeeperReason.ZONE: "it is in the preferred zone",
+    KeeperReason.NEAR: "it is near",
+    KeeperReason.EQUAL: "no other node is better",
+    KeeperReason.STAND_IN: "a better node was not available",
 }
 
 
@@ -43,6 +70,10 @@ class CopiesStatus:
     owners: tuple[str, ...] = ()
     """The names of the nodes for which this node keeps second copies."""
     state: CopiesState = CopiesState.OFF
+    passive_keeper: str = ""
+    """The node that has passive copies of all waiting mail. It is not the `keeper`, because it sends none by itself."""
+    keeper_reason: str = ""
+    """The `KeeperReason` of either node."""
 
 
 NO_COPIES = CopiesStatus()

@@ -13,7 +13,7 @@ import click
 from smtp_edge.admin.client.answers import CallError, UnreachableError
 from smtp_edge.admin.wording import name_node, omit_events
 from smtp_edge.base.monitoring.amounts import join_some
-from smtp_edge.base.monitoring.copies_status import STATE_WORDS
+from smtp_edge.base.monitoring.copies_status import REASON_WORDS, STATE_WORDS
 from smtp_edge.base.monitoring.error_text import escape_text
 from smtp_edge.cli.shared.all_nodes import CALL_ONE, Caller
 from smtp_edge.cli.shared.common import ADMIN, CONFIG, EXIT_NOT_DONE, EXIT_UNREACHABLE, fail, to_json_line
@@ -119,9 +119,15 @@ def show_nodes(answer: pb.ListNodesResponse, *, wide: bool = False) -> str:
 
 
 def _describe_copies(nodes: Sequence[pb.Node]) -> list[str]:
-    """Return a line for each group of nodes whose waiting mail has a second copy, or lacks one for the same reason."""
+    """Return a line for each group of nodes with the same state of copies, and one for each node's keeper."""
     groups = {words: [node.name for node in nodes if node.copies == state] for state, words in STATE_WORDS.items()}
-    return [wrap(f"{', '.join(names)}: {words}") for words, names in groups.items() if names]
+    states = [f"{', '.join(names)}: {words}" for words, names in groups.items() if names]
+    return [wrap(line) for line in (*states, *(_describe_keeper(node) for node in nodes if node.keeper))]
+
+
+def _describe_keeper(node: pb.Node) -> str:
+    reason = REASON_WORDS.get(node.keeper_reason, node.keeper_reason)
+    return f"{node.name}: {node.keeper} keeps its copies, because {reason}"
 
 
 def _build_node_row(node: pb.Node, answer: pb.ListNodesResponse, *, wide: bool) -> list[object]:

@@ -171,7 +171,6 @@ class HealthInputs:
     log_loss: LogLoss = NO_LOSS
     missing_copies: str = ""
     """Why waiting mail lacks the second copy that it should have."""
-    could_have_copies: bool = False
     asks_for_heirs: bool = False
     reload_mistakes: Sequence[str] = ()
     start_mistakes: Sequence[str] = ()

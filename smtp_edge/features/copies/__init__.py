@@ -29,6 +29,8 @@ Failover (states.py, votes.py, owner.py, keeper.py, takeover_log.py, questions.p
     takeover log  all that a node has recorded of votes and takeovers; its *log id* changes when it may have a gap
     memo          a summary of its queue that a node leaves with its peers, to recognise a restore from a backup
     layout        the machines and their direct links; with `copies = "auto"` it decides whether there are copies
+    passive       said of copies where the layout has no majority: the owner obeys no lease and hardly waits for them,
+                  so they are taken over only as held mail, and only when the owner has lost its queue
     alone         the setting `copies_takeover = "alone"`: a takeover needs no majority, at the risk of duplicates
 
 second_copies.py assembles the parts. The rules are in states.py, votes.py, owner.py and layout.py, which do no I/O.

@@ -123,6 +123,7 @@ _WAITS_FOR = {
     TakeoverVerdict.AWAIT_OWNER: (
         "they are out of date: it has worked without a keeper for them, or this node was restored"
     ),
+    TakeoverVerdict.AWAIT_OPERATOR: "they are passive",
 }
 
 
@@ -303,8 +304,11 @@ class Keeper:
         """Count the copies in one file that a drain waits for. A file that cannot be read counts as one.
 
         Copies that no other node could keep do not count while their owner has the mail. Otherwise one of two nodes
-        could never be drained.
+        could never be drained. Passive copies never count, because nothing promises that they move.
         """
+        state = replica.db.state
+        if state.passive and state.phase is KeeperState.KEEPING:
+            return 0
         can_move = replica.owner_workers and self._cluster.find_candidates(replica.owner_workers)
         owner_has_mail = replica.owner_has_queue and is_owner_reachable
         if owner_has_mail and not can_move:
@@ -357,8 +361,10 @@ class Keeper:
                     for receipt in await self._report_taken(owner, taken, ""):
                         yield receipt
                 raise
-            for receipt in await self._report_taken(owner, taken, replica.db.state.heir_name):
-                receipt.blank = has_no_records or replica.db.state.restored
+            state = replica.db.state
+            for receipt in await self._report_taken(owner, taken, state.heir_name):
+                receipt.blank = has_no_records or (state.restored and not state.passive)
+                receipt.keeps_passive = True
                 receipt.joins_fragments = True
                 yield receipt
             async for part in parts:
@@ -448,7 +454,7 @@ class Keeper:
         replica.ask_at = _now() + IDLE_PROBE_S
         replica.owner_has_queue = True
         replica.owner_workers = opening.machine
-        self._problems.clear(Cause.TAKEOVER_BLOCKED, db.queue_uuid)
+        self._clear_waiting(db.queue_uuid)
         await self._refresh_saved_state(replica, self._cluster.membership())
         return list(taken.items())
 
@@ -490,9 +496,10 @@ class Keeper:
         """Take over the copies of a node that was restored from a backup, before its older queue overwrites them.
 
         Raises RefusedError if the takeover has to wait for answers of other nodes. It needs a majority if `owner` is
-        a new id, because the node with the former one may only be cut off.
+        a new id, because the node with the former one may only be cut off. Passive copies need none: they are held.
         """
-        verdict = await self._decide_takeover(replica, owner_lost_queue=owner == replica.db.state.owner)
+        state = replica.db.state
+        verdict = await self._decide_takeover(replica, owner_lost_queue=owner == state.owner or state.passive)
         await self._carry_out(replica, verdict)
         if verdict in _WAITS_FOR:
             raise RefusedError("the keeper has mail that is newer than this queue, and has to take it over first")
@@ -577,6 +584,7 @@ class Keeper:
         answer.has_file = has_records or is_or_was_keeper
         answer.session = state.find_synced_session(decode_position(question.mark))
         answer.outdated = state.stale_through
+        answer.passive = state.passive
         answer.heirs.extend(state.possible_heirs)
         if has_records or state.phase is KeeperState.TAKING or await self._is_owner_restored(replica, question):
             answer.heirs.append(self._cluster.node_id)
@@ -694,6 +702,7 @@ class Keeper:
         db = replica.db
         question = build_status_request(db.state.owner, db.queue_uuid, db.state.position)
         question.unreported = db.state.phase is KeeperState.TAKING or await replica.run(db.has_takeover_records)
+        question.passive = db.state.passive
         answer = await ask(self._cluster, db.state.owner, question)
         if answer is None:
             return TakeoverVerdict.KEEP
@@ -721,8 +730,9 @@ class Keeper:
             owner_lost_queue=owner_lost_queue,
             stale_through=state.stale_through,
             restored=state.restored,
+            passive=state.passive,
         )
-        alone = self._local.may_take_alone()
+        alone = self._local.may_take_alone() and not state.passive
         # Restored copies wait for an owner that may return. A recorded vote would make that owner wait in turn.
         is_pre_vote = state.restored and not (owner_lost_queue or alone)
         votes = await self._collect_votes(replica, facts, is_pre_vote=is_pre_vote)
@@ -767,17 +777,30 @@ class Keeper:
         db = replica.db
         count = await replica.run(db.count_copies) if verdict in _WAITS_FOR else 0
         if count:
-            if_away = 'start the missing nodes, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
-            advice = self._cluster.advise_on_silent(replica.silent_witnesses, if_away)
-            fact = f"copies of {count} messages of {db.state.owner_name} are not delivered"
-            text = f"{fact}: {_WAITS_FOR[verdict]}; {advice}"
-            self._problems.show(Cause.TAKEOVER_BLOCKED, db.state.owner_name, text, key=db.queue_uuid)
+            self._show_waiting(replica, verdict, count)
             return
         if verdict in (TakeoverVerdict.TAKE_OVER, TakeoverVerdict.HOLD):
             await self._take_over(replica, hold=verdict is TakeoverVerdict.HOLD)
         elif verdict is TakeoverVerdict.DROP:
             await self._drop_copies(replica)
-        self._problems.clear(Cause.TAKEOVER_BLOCKED, db.queue_uuid)
+        self._clear_waiting(db.queue_uuid)
+
+    def _show_waiting(self, replica: _ReplicaFile, verdict: TakeoverVerdict, count: int) -> None:
+        """Show in `health` why `count` copies are not delivered, and what the operator can do."""
+        name = replica.db.state.owner_name
+        if verdict is TakeoverVerdict.AWAIT_OPERATOR:
+            cause = Cause.PASSIVE_COPIES
+            advice = f"if its disk is lost, `smtpmesh node forget {name}` puts them into the queue as held mail"
+        else:
+            cause = Cause.TAKEOVER_BLOCKED
+            if_away = 'start the missing nodes, or see `smtpmesh node forget` and queue.copies_takeover = "alone"'
+            advice = self._cluster.advise_on_silent(replica.silent_witnesses, if_away)
+        text = f"copies of {count} messages of {name} are not delivered: {_WAITS_FOR[verdict]}; {advice}"
+        self._problems.show(cause, name, text, key=replica.db.queue_uuid)
+
+    def _clear_waiting(self, queue_uuid: str) -> None:
+        self._problems.clear(Cause.TAKEOVER_BLOCKED, queue_uuid)
+        self._problems.clear(Cause.PASSIVE_COPIES, queue_uuid)
 
     async def _drop_copies(self, replica: _ReplicaFile) -> None:
         """Delete the copies of a queue, and their file too unless another node may still ask for its records."""
@@ -1009,7 +1032,7 @@ class Keeper:
                 self._not_resynced.discard(queue_uuid)
                 self._restore_unsaved.discard(queue_uuid)
                 self._damaged.add(queue_uuid)
-                self._problems.clear(Cause.TAKEOVER_BLOCKED, queue_uuid)
+                self._clear_waiting(queue_uuid)
 
     async def _tidy_up(self) -> None:
         """Report damaged files until an operator removes them, and bound the number of files without copies."""

@@ -10,6 +10,7 @@ and keeps its queue under `directory`.
 """
 
 import json
+import re
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -114,7 +115,7 @@ class Cluster(LocalCluster):
         ]
         costs = {plan.letter.lower(): f"cost = {plan.cost}\n" for plan in self.plans.values() if plan.cost}
         parts += [SMART_HOST.format(name=name, port=port) + costs.get(name, "") for name, port in sorted(exits.items())]
-        return "\n".join([*parts, self._settings])
+        return _default_to_one_copy("\n".join([*parts, self._settings]))
 
     # -- running -------------------------------------------------------------------------------------------------------
 
@@ -160,6 +161,15 @@ class Cluster(LocalCluster):
     def logs(self) -> dict[str, Path]:
         """Return the path of each node's log, by name."""
         return {name: relay.server.log for name, relay in self.relays.items()}
+
+
+def _default_to_one_copy(text: str) -> str:
+    """Add `queue.copies = 1` to a configuration that lacks the key, so that a scene shows only what it asks for."""
+    if re.search(r"(?m)^copies *=", text):
+        return text
+    if "[queue]\n" not in text:
+        text = text.replace("[admin]\n", "[queue]\n\n[admin]\n", 1)
+    return text.replace("[queue]\n", "[queue]\ncopies = 1\n", 1)
 
 
 CONFIGURATION = """\

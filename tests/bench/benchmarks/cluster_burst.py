@@ -65,6 +65,8 @@ NODE = """\
 [node]
 name = "{name}"
 hostname = "{name}.example.org"
+[queue]
+copies = 1
 [gossip]
 listen = "{address}:{gossip_port}"
 join = {join}

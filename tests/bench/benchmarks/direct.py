@@ -85,6 +85,8 @@ listener = [{{ listen = "127.0.0.1:{port}", allow_networks = ["127.0.0.0/8"] }}]
 route = [{{ name = "direct", domains = ["*"], via = ["mx"] }}]
 mx = {{ refuse_networks = [], family = "{family}" }}
 
+[queue]
+copies = 1
 [node]
 name = "n{number}"
 hostname = "{hostname}"

@@ -18,7 +18,7 @@ from smtp_edge.sinks.engine.mesh_router import MeshRouter
 from tests.bench.lab.layouts import draw_layout
 from tests.bench.lab.meshes import domain_of
 
-QUICK_RETRIES = QueueSettings(connect_timeout_s=1.0, retry_first_s=3.0, retry_max_s=6.0)
+QUICK_RETRIES = QueueSettings(copies=1, connect_timeout_s=1.0, retry_first_s=3.0, retry_max_s=6.0)
 DURATION_S = 45.0
 """A cluster runs for this long, unless `LONGER_S` has it. Its mail and its faults end earlier."""
 LONGER_S = {"harmful": 180.0, "quiet": 990.0, **dict.fromkeys(("hang_dot", "hang_rcpt", "hang_alone"), 135.0)}
@@ -202,7 +202,9 @@ def route_sink() -> Mesh:
 
 def many_routes() -> Mesh:
     """More queues wait for one host than the scheduler serves in one turn, and memory is short."""
-    mesh = open_mesh(queue=QueueSettings(active_max=120, connect_timeout_s=1.0, retry_first_s=3.0, retry_max_s=6.0))
+    mesh = open_mesh(
+        queue=QueueSettings(copies=1, active_max=120, connect_timeout_s=1.0, retry_first_s=3.0, retry_max_s=6.0)
+    )
     mesh.host("only", 15, connections_max=2, replies=[HostReply(450, recipient="*@r1.test", status="4.2.1")])
     for number in range(30):
         mesh.route(f"r{number}", [f"r{number}.test"], priority=("high", "normal", "low")[number % 3])

@@ -250,7 +250,7 @@ class Testbed:
         command = [*self.net.inside(name), *build_command(folder, releases[name], "run")]
         server = ChildProcess(name, command, folder / "log.json")
         nodes = [worker.name_of(name) for worker in self._workers]
-        return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10} | queue, nodes)
+        return Relay(name, folder, releases[name], server, common, {"retry_max_s": 10, "copies": 1} | queue, nodes)
 
     async def start(self, ledger: Ledger, defer_s: float = math.inf) -> Exit:
         """Start the smart host and the relays, wait until they form a mesh, and return the smart host."""

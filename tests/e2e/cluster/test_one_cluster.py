@@ -196,7 +196,8 @@ def test_mail_in_a_shared_database_is_counted_and_changed_once(folder: Path) -> 
         store = f'[queue]\nstore = "{server.url()}"\nstore_password_file = "{server.password_file}"\n'
         a, b = cluster.relays.values()
         for relay in (a, b):
-            edit(relay, "[admin]\n", f'{store}[admin]\npeers = "change"\n')
+            edit(relay, "[queue]\n", store)
+            edit(relay, "[admin]\n", '[admin]\npeers = "change"\n')
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
         wait_no_way(admin_calls(cluster), [b.name], 1)

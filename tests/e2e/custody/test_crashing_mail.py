@@ -15,15 +15,13 @@ name = "fragile"
 [[smart_host]]
 name = "fragile"
 sink = "fragile"
-[queue]
-cut_through = false
 """
 
 
 def test_poison_is_held_after_three_crashes_and_innocent_mail_is_delivered(folder: Path) -> None:
     with Keeper() as keeper, Cluster(folder, relays=("A",), hosts=(), external={"k": keeper.port}) as cluster:
         relay = cluster.relays["relay A"]
-        text = relay.config.read_text()
+        text = relay.config.read_text().replace("[queue]\n", "[queue]\ncut_through = false\n")
         relay.config.write_text(text.replace('via = ["k"]', 'via = ["fragile"]') + EXIT)
         cluster.start()
         assert [send(relay, b"Subject: %s\r\n\r\n" % word)[0] for word in (b"innocent", b"poison")] == [250, 250]

@@ -37,6 +37,12 @@ tls = "none"
 """A host that is down."""
 
 
+def add_store(text, server):
+    """Return a configuration with its queue in the database of `server`."""
+    keys = f'store = "{server.url()}"\nstore_password_file = "{server.password_file}"\n'
+    return text.replace("[queue]\n", f"[queue]\n{keys}")
+
+
 @contextmanager
 def one_relay(folder: Path) -> Iterator[tuple[PostgreSQL, Keeper, Cluster]]:
     """A database, a smart host, and a relay between them that does not run yet."""
@@ -53,7 +59,7 @@ def test_mail_survives_the_loss_of_the_machine_and_a_restart_of_the_database(fol
     with one_relay(folder) as (server, keeper, cluster):
         relay = cluster.relays["relay A"]
         text = relay.config.read_text()
-        text = f'{text}\n[queue]\nstore = "{server.url()}"\nstore_password_file = "{server.password_file}"\n'
+        text = add_store(text, server)
         relay.config.write_text(text.replace(f"port = {keeper.port}", f"port = {closed_port()}"))
         cluster.start()
         assert [send(relay, MAIL % number)[0] for number in range(3)] == [250] * 3
@@ -82,10 +88,8 @@ def test_mail_survives_the_loss_of_the_machine_and_a_restart_of_the_database(fol
 @pytest.mark.peer("initdb")
 def test_health_says_for_what_a_starting_relay_waits(folder: Path) -> None:
     with one_relay(folder) as (server, _, cluster):
-        relay, store = cluster.relays["relay A"], f'store = "{server.url()}"'
-        relay.config.write_text(
-            f'{relay.config.read_text()}\n[queue]\n{store}\nstore_password_file = "{server.password_file}"\n'
-        )
+        relay = cluster.relays["relay A"]
+        relay.config.write_text(add_store(relay.config.read_text(), server))
         server.kill()
         relay.server.spawn()
         wait_until(lambda: "Connection refused" in smtpmesh(relay, "health").stdout, 60, "the reason")
@@ -109,8 +113,7 @@ def test_mail_moves_from_the_disk_to_the_database(folder: Path) -> None:
         assert (refused.returncode, Path(mail).exists()) == (1, False), "the node runs"
         relay.server.stop()
         assert "3 messages moved" in smtpmesh(relay, "queue", "export", mail).stdout
-        store = f'\n[queue]\nstore = "{server.url()}"\nstore_password_file = "{server.password_file}"\n'
-        relay.config.write_text(text + store)
+        relay.config.write_text(add_store(text, server))
         server.query(smtpmesh(relay, "queue", "schema").stdout)
         assert server.query("SELECT schemaname FROM pg_tables WHERE tablename = 'writer'") == [("relay-a",)]
         assert "3 messages imported" in smtpmesh(relay, "queue", "import", mail).stdout
@@ -125,8 +128,7 @@ def test_a_relay_stops_on_request_although_its_database_and_its_folder_are_gone(
         closed.bind(("127.0.0.1", 0))  # and never listens
         relay = cluster.relays["relay A"]
         text = SLOW.format(port=closed.getsockname()[1])
-        text = f'{relay.config.read_text()}{text}\n[queue]\nstore = "{server.url()}"\n'
-        relay.config.write_text(f'{text}store_password_file = "{server.password_file}"\n')
+        relay.config.write_text(add_store(relay.config.read_text() + text, server))
         cluster.start()
         with smtplib.SMTP(*relay.smtp, timeout=60) as client:
             client.sendmail("a@demo.test", ["b@slow.test"], MAIL % 0)

@@ -105,7 +105,7 @@ def test_mail_that_no_host_takes_is_critical_until_it_moves(folder: Path) -> Non
         assert [send(relay, MAIL % number)[0] for number in range(3)] == [250] * 3
         calls = admin_calls(cluster)
         wait_until(lambda: len(calls.call("relay A", "GetQueue", states=["deferred"]).deliveries) == 3, 30, "deferral")
-        relay.config.write_text(f"{text}\n[queue]\nretry_frist_s = 1\n")
+        relay.config.write_text(text.replace("[queue]\n", "[queue]\nretry_frist_s = 1\n"))
         health = smtpmesh(relay, "health")
         assert health.returncode == 2
         assert "(no way out for default; 3 waiting)" in health.stdout

@@ -21,7 +21,8 @@ def test_mail_is_found_and_counted_once_over_two_relays(folder: Path) -> None:
         a, b = cluster.relays.values()
         edit(a, SMART_HOST.format(name="up", port=keeper.port), '[[smart_host]]\nname = "up"\nelsewhere = true\n')
         edit(b, "[admin]\n", '[admin]\npeers = "read"\n')
-        edit(a, "[admin]\n", '[queue]\nhistory_subjects = true\n[admin]\npeers = "read"\n')
+        edit(a, "[admin]\n", '[admin]\npeers = "read"\n')
+        edit(a, "[queue]\n", "[queue]\nhistory_subjects = true\n")
         cluster.start()
         wait_members(cluster, admin_calls(cluster))
         queue_id = send(a, MAIL, sender="shop@demo.test")[1].split()[-1]

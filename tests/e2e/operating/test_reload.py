@@ -90,7 +90,8 @@ def test_everything_changes_under_traffic_and_nothing_is_dropped_or_lost(cluster
             ("allow_networks =", "recipients_max = 7\nallow_networks ="),
             ("[admin]", f'[[listener]]\nname = "second"\nlisten = "127.0.0.1:{port}"\n\n[admin]'),
             ('format = "json"', 'format = "json"\nlevel = "debug"\n\n[metrics]\nlisten = "127.0.0.1:1"'),
-            ("", '\n[[access]]\nsender = ["spam.test"]\naction = "reject"\n\n[queue]\nentries_max = 5000\n'),
+            ("", '\n[[access]]\nsender = ["spam.test"]\naction = "reject"\n'),
+            ("[queue]\n", "[queue]\nentries_max = 5000\n"),
         )
         answer = reload(relay)
         assert answer["applied"] == [

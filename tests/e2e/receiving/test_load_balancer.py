@@ -82,7 +82,7 @@ def test_only_a_node_that_alone_lacks_the_database_leaves_the_balancer(folder: P
             server.query(f"CREATE ROLE {user} SUPERUSER LOGIN PASSWORD '{server.password}'")
             url = server.url().replace("mesh@", f"{user}@")
             queue = f'[queue]\nstore = "{url}"\nstore_password_file = "{server.password_file}"\n'
-            relay.config.write_text(f"{relay.config.read_text()}\n{queue}")
+            relay.config.write_text(relay.config.read_text().replace("[queue]\n", queue))
         balancer = Balancer(folder, cluster)
         cluster.start()
         wait_members(cluster, admin_calls(cluster))

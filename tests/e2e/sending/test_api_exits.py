@@ -28,7 +28,7 @@ PAUSED = Fault(403, {"error": {"code": "ErrorMessageSubmissionBlocked", "message
 def route(relay: Relay, via: list[str], sections: str) -> Relay:
     """Set the exits of a relay's route, and add sections to its configuration."""
     text = re.sub(r"via = .*", f"via = {json.dumps(via)}", relay.config.read_text())
-    relay.config.write_text(f"{text}\n{QUICK}{sections}")
+    relay.config.write_text(text.replace("[queue]\n", QUICK) + f"\n{sections}")
     return relay
 
 

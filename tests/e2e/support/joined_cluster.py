@@ -53,7 +53,7 @@ class JoinedCluster:
         assert inviting.wait(30) == 0
         for name in NAMES:
             config = machines.folder / name / "node.toml"
-            keys = f"history_subjects = true\nretry_first_s = 600\n{queue_keys}\n"
+            keys = f"copies = 1\nhistory_subjects = true\nretry_first_s = 600\n{queue_keys}\n"
             config.write_text(re.sub(r"(?m)^copies = .*\n", keys, config.read_text()))
             machines.serve(name)
             self.nodes[name] = machines.processes[-1]

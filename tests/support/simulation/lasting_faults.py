@@ -201,9 +201,7 @@ class Stage:
 
     def __init__(self, plan: Plan, *, logs: bool = False) -> None:
         self.plan = plan
-        self.mesh = mesh = Mesh(
-            seed=plan.seed, queue=QueueSettings(copies=plan.copies, given=frozenset({"copies"})), sample_s=0, logs=logs
-        )
+        self.mesh = mesh = Mesh(seed=plan.seed, queue=QueueSettings(copies=plan.copies), sample_s=0, logs=logs)
         self.refusals = {it: WatchedReply(*it.reply) for it in plan.faults if it.reply}  # type: ignore[arg-type]
         for host in plan.routes["default"]:
             mesh.host(host, backup=host in plan.backups)

@@ -466,6 +466,8 @@ class SecondCopies(_message.Message):
     ASKS_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
+    PASSIVE_KEEPER_FIELD_NUMBER: _builtins.int
+    KEEPER_REASON_FIELD_NUMBER: _builtins.int
     wanted: _builtins.bool
     """its waiting mail should have a second copy"""
     keeper: _builtins.str
@@ -473,7 +475,11 @@ class SecondCopies(_message.Message):
     asks: _builtins.bool
     """no older mail is sent: another node may have taken it over"""
     state: _builtins.str
-    """copied or database; or why waiting mail has one copy: no-keeper, off, few-machines, closed-links, missing-links"""
+    """copied, passive or database; or why waiting mail has one copy: no-keeper, off, few-machines, closed-links, missing-links"""
+    passive_keeper: _builtins.str
+    """the node that has passive copies of all that waits here; `keeper` is then empty"""
+    keeper_reason: _builtins.str
+    """why that node or `keeper` was chosen: only, direct, routes, votes, zone, near, equal, stand-in"""
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """nodes whose copies are here"""
@@ -486,10 +492,12 @@ class SecondCopies(_message.Message):
         asks: _builtins.bool = ...,
         owners: _abc.Iterable[_builtins.str] | None = ...,
         state: _builtins.str = ...,
+        passive_keeper: _builtins.str = ...,
+        keeper_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks", b"asks", "keeper", b"keeper", "owners", b"owners", "state", b"state", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks", b"asks", "keeper", b"keeper", "keeper_reason", b"keeper_reason", "owners", b"owners", "passive_keeper", b"passive_keeper", "state", b"state", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1630,6 +1638,8 @@ class Node(_message.Message):
     STANDBY_FIELD_NUMBER: _builtins.int
     PEER_RIGHTS_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
+    KEEPER_FIELD_NUMBER: _builtins.int
+    KEEPER_REASON_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     name: _builtins.str
     zone: _builtins.str
@@ -1679,6 +1689,10 @@ class Node(_message.Message):
     """its admin.peers; empty: unknown"""
     copies: _builtins.str
     """as SecondCopies.state; empty: unknown"""
+    keeper: _builtins.str
+    """the node that has copies of all its waiting mail, also passive ones; empty: none or unknown"""
+    keeper_reason: _builtins.str
+    """as SecondCopies.keeper_reason"""
     @_builtins.property
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassBacklog]: ...
     @_builtins.property
@@ -1744,10 +1758,12 @@ class Node(_message.Message):
         standby: _abc.Iterable[_builtins.str] | None = ...,
         peer_rights: _builtins.str = ...,
         copies: _builtins.str = ...,
+        keeper: _builtins.str = ...,
+        keeper_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "in_sync", b"in_sync", "lag_s", b"lag_s", "round_trip_s", b"round_trip_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "copies", b"copies", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "standby", b"standby", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync", "_lag_s", b"_lag_s", "_round_trip_s", b"_round_trip_s", "accept_capacity_mps", b"accept_capacity_mps", "admin_address", b"admin_address", "age_s", b"age_s", "backlogs", b"backlogs", "copied_here", b"copied_here", "copies", b"copies", "draining", b"draining", "duplicate_reporters", b"duplicate_reporters", "gossip_address", b"gossip_address", "heirs", b"heirs", "in_sync", b"in_sync", "keeper", b"keeper", "keeper_reason", b"keeper_reason", "keeps_copies", b"keeps_copies", "lag_s", b"lag_s", "machine", b"machine", "mesh_address", b"mesh_address", "name", b"name", "no_transit", b"no_transit", "node_id", b"node_id", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "reason", b"reason", "root", b"root", "round_trip_s", b"round_trip_s", "routes_differ", b"routes_differ", "routes_digest", b"routes_digest", "self", b"self", "session", b"session", "since_s", b"since_s", "sinks_differ", b"sinks_differ", "sinks_digest", b"sinks_digest", "software", b"software", "sources", b"sources", "standby", b"standby", "state", b"state", "tags", b"tags", "version", b"version", "waiting", b"waiting", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__in_sync: _TypeAlias = _typing.Literal["in_sync"]  # noqa: Y015
     _WhichOneofArgType__in_sync: _TypeAlias = _typing.Literal["_in_sync", b"_in_sync"]  # noqa: Y015

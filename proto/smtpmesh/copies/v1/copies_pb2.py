@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fsmtpmesh/copies/v1/copies.proto\x12\x12smtpmesh.copies.v1\"\xdb\x02\n\x04Part\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12,\n\x07opening\x18\x02 \x01(\x0b\x32\x1b.smtpmesh.copies.v1.Opening\x12)\n\x06pieces\x18\x03 \x03(\x0b\x32\x19.smtpmesh.copies.v1.Piece\x12-\n\x08messages\x18\x04 \x03(\x0b\x32\x1b.smtpmesh.copies.v1.Message\x12\x30\n\ndeliveries\x18\x05 \x03(\x0b\x32\x1c.smtpmesh.copies.v1.Delivery\x12\r\n\x05\x65nded\x18\x06 \x03(\t\x12\r\n\x05whole\x18\x07 \x01(\x08\x12\x13\n\x0btaken_noted\x18\x08 \x01(\x08\x12.\n\thistories\x18\t \x03(\x0b\x32\x1b.smtpmesh.copies.v1.History\x12&\n\x04mark\x18\n \x01(\x0b\x32\x18.smtpmesh.copies.v1.Mark\"y\n\x07Opening\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12\x12\n\nowner_name\x18\x03 \x01(\t\x12)\n\x07lineage\x18\x04 \x03(\x0b\x32\x18.smtpmesh.copies.v1.Mark\x12\x0f\n\x07machine\x18\x05 \x03(\t\"%\n\x04Mark\x12\r\n\x05start\x18\x01 \x01(\x06\x12\x0e\n\x06stored\x18\x02 \x01(\x04\"B\n\x07Message\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\x0f\n\x07\x63olumns\x18\x02 \x01(\t\x12\x14\n\x0cheader_bytes\x18\x03 \x01(\x04\"X\n\x05Piece\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\x12\x0f\n\x07\x63ontent\x18\x03 \x01(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\r\x12\x0c\n\x04more\x18\x05 \x01(\x08\";\n\x08\x44\x65livery\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\x0c\n\x04\x63opy\x18\x02 \x01(\r\x12\x0f\n\x07\x63olumns\x18\x03 \x01(\t\"*\n\x07History\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\r\n\x05notes\x18\x02 \x01(\t\"\x7f\n\x07Receipt\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05taken\x18\x02 \x03(\t\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x11\n\tadoptions\x18\x04 \x03(\r\x12\x0c\n\x04heir\x18\x05 \x01(\t\x12\r\n\x05\x62lank\x18\x06 \x01(\x08\x12\x17\n\x0fjoins_fragments\x18\x07 \x01(\x08\"\xe1\x02\n\x08Question\x12\r\n\x05owner\x18\x01 \x01(\t\x12\r\n\x05queue\x18\x02 \x01(\t\x12\r\n\x05taken\x18\x03 \x01(\x04\x12&\n\x04mark\x18\x04 \x01(\x0b\x32\x18.smtpmesh.copies.v1.Mark\x12\x12\n\nunreported\x18\x05 \x01(\x08\x12\x38\n\x06record\x18\x06 \x03(\x0b\x32(.smtpmesh.copies.v1.Question.RecordEntry\x12\x10\n\x08\x63omplete\x18\x07 \x01(\x08\x12\x10\n\x08outdated\x18\x08 \x01(\x04\x12\r\n\x05waits\x18\t \x01(\x08\x12,\n\x07opening\x18\n \x01(\x0b\x32\x1b.smtpmesh.copies.v1.Opening\x12\x13\n\x0bwants_memos\x18\x0b \x01(\x08\x12\r\n\x05\x65mpty\x18\x0c \x01(\x08\x1a-\n\x0bRecordEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x8f\x03\n\tTransfers\x12\x39\n\x06relays\x18\x01 \x03(\x0b\x32).smtpmesh.copies.v1.Transfers.RelaysEntry\x12\r\n\x05queue\x18\x02 \x01(\t\x12=\n\x08sessions\x18\x03 \x03(\x0b\x32+.smtpmesh.copies.v1.Transfers.SessionsEntry\x12&\n\x04mark\x18\x04 \x01(\x0b\x32\x18.smtpmesh.copies.v1.Mark\x12?\n\tadoptions\x18\x05 \x03(\x0b\x32,.smtpmesh.copies.v1.Transfers.AdoptionsEntry\x1a-\n\x0bRelaysEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a/\n\rSessionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x30\n\x0e\x41\x64optionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x89\x01\n\x08Received\x12=\n\tqueue_ids\x18\x01 \x03(\x0b\x32*.smtpmesh.copies.v1.Received.QueueIdsEntry\x12\r\n\x05newer\x18\x02 \x03(\t\x1a/\n\rQueueIdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xda\x01\n\x06\x41nswer\x12\x0c\n\x04\x61way\x18\x01 \x01(\x08\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12\x11\n\town_queue\x18\x03 \x01(\t\x12\x13\n\x0bkept_by_you\x18\x04 \x01(\x08\x12\x10\n\x08restored\x18\x05 \x01(\x08\x12\x10\n\x08has_file\x18\x06 \x01(\x08\x12\r\n\x05heirs\x18\x07 \x03(\t\x12\x10\n\x08outdated\x18\x08 \x01(\x04\x12\x14\n\x0cother_queues\x18\t \x03(\t\x12\x11\n\tunsettled\x18\n \x01(\x08\x12\x0c\n\x04past\x18\x0b \x01(\t\x12\r\n\x05memos\x18\x0c \x03(\x0c\x32\xda\x01\n\x06\x43opies\x12\x41\n\x04Keep\x12\x18.smtpmesh.copies.v1.Part\x1a\x1b.smtpmesh.copies.v1.Receipt(\x01\x30\x01\x12?\n\x03\x41sk\x12\x1c.smtpmesh.copies.v1.Question\x1a\x1a.smtpmesh.copies.v1.Answer\x12L\n\rFindTransfers\x12\x1d.smtpmesh.copies.v1.Transfers\x1a\x1c.smtpmesh.copies.v1.Receivedb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fsmtpmesh/copies/v1/copies.proto\x12\x12smtpmesh.copies.v1\"\xdb\x02\n\x04Part\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12,\n\x07opening\x18\x02 \x01(\x0b\x32\x1b.smtpmesh.copies.v1.Opening\x12)\n\x06pieces\x18\x03 \x03(\x0b\x32\x19.smtpmesh.copies.v1.Piece\x12-\n\x08messages\x18\x04 \x03(\x0b\x32\x1b.smtpmesh.copies.v1.Message\x12\x30\n\ndeliveries\x18\x05 \x03(\x0b\x32\x1c.smtpmesh.copies.v1.Delivery\x12\r\n\x05\x65nded\x18\x06 \x03(\t\x12\r\n\x05whole\x18\x07 \x01(\x08\x12\x13\n\x0btaken_noted\x18\x08 \x01(\x08\x12.\n\thistories\x18\t \x03(\x0b\x32\x1b.smtpmesh.copies.v1.History\x12&\n\x04mark\x18\n \x01(\x0b\x32\x18.smtpmesh.copies.v1.Mark\"\x8a\x01\n\x07Opening\x12\r\n\x05queue\x18\x01 \x01(\t\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12\x12\n\nowner_name\x18\x03 \x01(\t\x12)\n\x07lineage\x18\x04 \x03(\x0b\x32\x18.smtpmesh.copies.v1.Mark\x12\x0f\n\x07machine\x18\x05 \x03(\t\x12\x0f\n\x07passive\x18\x06 \x01(\x08\"%\n\x04Mark\x12\r\n\x05start\x18\x01 \x01(\x06\x12\x0e\n\x06stored\x18\x02 \x01(\x04\"B\n\x07Message\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\x0f\n\x07\x63olumns\x18\x02 \x01(\t\x12\x14\n\x0cheader_bytes\x18\x03 \x01(\x04\"X\n\x05Piece\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\x0e\n\x06number\x18\x02 \x01(\r\x12\x0f\n\x07\x63ontent\x18\x03 \x01(\x0c\x12\x0e\n\x06offset\x18\x04 \x01(\r\x12\x0c\n\x04more\x18\x05 \x01(\x08\";\n\x08\x44\x65livery\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\x0c\n\x04\x63opy\x18\x02 \x01(\r\x12\x0f\n\x07\x63olumns\x18\x03 \x01(\t\"*\n\x07History\x12\x10\n\x08queue_id\x18\x01 \x01(\t\x12\r\n\x05notes\x18\x02 \x01(\t\"\x96\x01\n\x07Receipt\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05taken\x18\x02 \x03(\t\x12\x0c\n\x04more\x18\x03 \x01(\x08\x12\x11\n\tadoptions\x18\x04 \x03(\r\x12\x0c\n\x04heir\x18\x05 \x01(\t\x12\r\n\x05\x62lank\x18\x06 \x01(\x08\x12\x17\n\x0fjoins_fragments\x18\x07 \x01(\x08\x12\x15\n\rkeeps_passive\x18\x08 \x01(\x08\"\xf2\x02\n\x08Question\x12\r\n\x05owner\x18\x01 \x01(\t\x12\r\n\x05queue\x18\x02 \x01(\t\x12\r\n\x05taken\x18\x03 \x01(\x04\x12&\n\x04mark\x18\x04 \x01(\x0b\x32\x18.smtpmesh.copies.v1.Mark\x12\x12\n\nunreported\x18\x05 \x01(\x08\x12\x38\n\x06record\x18\x06 \x03(\x0b\x32(.smtpmesh.copies.v1.Question.RecordEntry\x12\x10\n\x08\x63omplete\x18\x07 \x01(\x08\x12\x10\n\x08outdated\x18\x08 \x01(\x04\x12\r\n\x05waits\x18\t \x01(\x08\x12,\n\x07opening\x18\n \x01(\x0b\x32\x1b.smtpmesh.copies.v1.Opening\x12\x13\n\x0bwants_memos\x18\x0b \x01(\x08\x12\r\n\x05\x65mpty\x18\x0c \x01(\x08\x12\x0f\n\x07passive\x18\r \x01(\x08\x1a-\n\x0bRecordEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x8f\x03\n\tTransfers\x12\x39\n\x06relays\x18\x01 \x03(\x0b\x32).smtpmesh.copies.v1.Transfers.RelaysEntry\x12\r\n\x05queue\x18\x02 \x01(\t\x12=\n\x08sessions\x18\x03 \x03(\x0b\x32+.smtpmesh.copies.v1.Transfers.SessionsEntry\x12&\n\x04mark\x18\x04 \x01(\x0b\x32\x18.smtpmesh.copies.v1.Mark\x12?\n\tadoptions\x18\x05 \x03(\x0b\x32,.smtpmesh.copies.v1.Transfers.AdoptionsEntry\x1a-\n\x0bRelaysEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a/\n\rSessionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x30\n\x0e\x41\x64optionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x89\x01\n\x08Received\x12=\n\tqueue_ids\x18\x01 \x03(\x0b\x32*.smtpmesh.copies.v1.Received.QueueIdsEntry\x12\r\n\x05newer\x18\x02 \x03(\t\x1a/\n\rQueueIdsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xeb\x01\n\x06\x41nswer\x12\x0c\n\x04\x61way\x18\x01 \x01(\x08\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12\x11\n\town_queue\x18\x03 \x01(\t\x12\x13\n\x0bkept_by_you\x18\x04 \x01(\x08\x12\x10\n\x08restored\x18\x05 \x01(\x08\x12\x10\n\x08has_file\x18\x06 \x01(\x08\x12\r\n\x05heirs\x18\x07 \x03(\t\x12\x10\n\x08outdated\x18\x08 \x01(\x04\x12\x14\n\x0cother_queues\x18\t \x03(\t\x12\x11\n\tunsettled\x18\n \x01(\x08\x12\x0c\n\x04past\x18\x0b \x01(\t\x12\r\n\x05memos\x18\x0c \x03(\x0c\x12\x0f\n\x07passive\x18\r \x01(\x08\x32\xda\x01\n\x06\x43opies\x12\x41\n\x04Keep\x12\x18.smtpmesh.copies.v1.Part\x1a\x1b.smtpmesh.copies.v1.Receipt(\x01\x30\x01\x12?\n\x03\x41sk\x12\x1c.smtpmesh.copies.v1.Question\x1a\x1a.smtpmesh.copies.v1.Answer\x12L\n\rFindTransfers\x12\x1d.smtpmesh.copies.v1.Transfers\x1a\x1c.smtpmesh.copies.v1.Receivedb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,38 +43,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RECEIVED_QUEUEIDSENTRY']._serialized_options = b'8\001'
   _globals['_PART']._serialized_start=56
   _globals['_PART']._serialized_end=403
-  _globals['_OPENING']._serialized_start=405
-  _globals['_OPENING']._serialized_end=526
-  _globals['_MARK']._serialized_start=528
-  _globals['_MARK']._serialized_end=565
-  _globals['_MESSAGE']._serialized_start=567
-  _globals['_MESSAGE']._serialized_end=633
-  _globals['_PIECE']._serialized_start=635
-  _globals['_PIECE']._serialized_end=723
-  _globals['_DELIVERY']._serialized_start=725
-  _globals['_DELIVERY']._serialized_end=784
-  _globals['_HISTORY']._serialized_start=786
-  _globals['_HISTORY']._serialized_end=828
-  _globals['_RECEIPT']._serialized_start=830
-  _globals['_RECEIPT']._serialized_end=957
-  _globals['_QUESTION']._serialized_start=960
-  _globals['_QUESTION']._serialized_end=1313
-  _globals['_QUESTION_RECORDENTRY']._serialized_start=1268
-  _globals['_QUESTION_RECORDENTRY']._serialized_end=1313
-  _globals['_TRANSFERS']._serialized_start=1316
-  _globals['_TRANSFERS']._serialized_end=1715
-  _globals['_TRANSFERS_RELAYSENTRY']._serialized_start=1571
-  _globals['_TRANSFERS_RELAYSENTRY']._serialized_end=1616
-  _globals['_TRANSFERS_SESSIONSENTRY']._serialized_start=1618
-  _globals['_TRANSFERS_SESSIONSENTRY']._serialized_end=1665
-  _globals['_TRANSFERS_ADOPTIONSENTRY']._serialized_start=1667
-  _globals['_TRANSFERS_ADOPTIONSENTRY']._serialized_end=1715
-  _globals['_RECEIVED']._serialized_start=1718
-  _globals['_RECEIVED']._serialized_end=1855
-  _globals['_RECEIVED_QUEUEIDSENTRY']._serialized_start=1808
-  _globals['_RECEIVED_QUEUEIDSENTRY']._serialized_end=1855
-  _globals['_ANSWER']._serialized_start=1858
-  _globals['_ANSWER']._serialized_end=2076
-  _globals['_COPIES']._serialized_start=2079
-  _globals['_COPIES']._serialized_end=2297
+  _globals['_OPENING']._serialized_start=406
+  _globals['_OPENING']._serialized_end=544
+  _globals['_MARK']._serialized_start=546
+  _globals['_MARK']._serialized_end=583
+  _globals['_MESSAGE']._serialized_start=585
+  _globals['_MESSAGE']._serialized_end=651
+  _globals['_PIECE']._serialized_start=653
+  _globals['_PIECE']._serialized_end=741
+  _globals['_DELIVERY']._serialized_start=743
+  _globals['_DELIVERY']._serialized_end=802
+  _globals['_HISTORY']._serialized_start=804
+  _globals['_HISTORY']._serialized_end=846
+  _globals['_RECEIPT']._serialized_start=849
+  _globals['_RECEIPT']._serialized_end=999
+  _globals['_QUESTION']._serialized_start=1002
+  _globals['_QUESTION']._serialized_end=1372
+  _globals['_QUESTION_RECORDENTRY']._serialized_start=1327
+  _globals['_QUESTION_RECORDENTRY']._serialized_end=1372
+  _globals['_TRANSFERS']._serialized_start=1375
+  _globals['_TRANSFERS']._serialized_end=1774
+  _globals['_TRANSFERS_RELAYSENTRY']._serialized_start=1630
+  _globals['_TRANSFERS_RELAYSENTRY']._serialized_end=1675
+  _globals['_TRANSFERS_SESSIONSENTRY']._serialized_start=1677
+  _globals['_TRANSFERS_SESSIONSENTRY']._serialized_end=1724
+  _globals['_TRANSFERS_ADOPTIONSENTRY']._serialized_start=1726
+  _globals['_TRANSFERS_ADOPTIONSENTRY']._serialized_end=1774
+  _globals['_RECEIVED']._serialized_start=1777
+  _globals['_RECEIVED']._serialized_end=1914
+  _globals['_RECEIVED_QUEUEIDSENTRY']._serialized_start=1867
+  _globals['_RECEIVED_QUEUEIDSENTRY']._serialized_end=1914
+  _globals['_ANSWER']._serialized_start=1917
+  _globals['_ANSWER']._serialized_end=2152
+  _globals['_COPIES']._serialized_start=2155
+  _globals['_COPIES']._serialized_end=2373
 # @@protoc_insertion_point(module_scope)

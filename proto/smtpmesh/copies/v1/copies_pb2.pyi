@@ -91,11 +91,14 @@ class Opening(_message.Message):
     OWNER_NAME_FIELD_NUMBER: _builtins.int
     LINEAGE_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    PASSIVE_FIELD_NUMBER: _builtins.int
     queue: _builtins.str
     """id of the queue: another one after the loss of a disk"""
     session: _builtins.int
     """counts the openings of a queue, wherever its copies are"""
     owner_name: _builtins.str
+    passive: _builtins.bool
+    """the owner obeys no lease for these copies, so they may be taken over only as held mail"""
     @_builtins.property
     def lineage(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mark]:
         """the last mark of each recent start, oldest first"""
@@ -112,10 +115,11 @@ class Opening(_message.Message):
         owner_name: _builtins.str = ...,
         lineage: _abc.Iterable[Global___Mark] | None = ...,
         machine: _abc.Iterable[_builtins.str] | None = ...,
+        passive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "machine", b"machine", "owner_name", b"owner_name", "queue", b"queue", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lineage", b"lineage", "machine", b"machine", "owner_name", b"owner_name", "passive", b"passive", "queue", b"queue", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -272,6 +276,7 @@ class Receipt(_message.Message):
     HEIR_FIELD_NUMBER: _builtins.int
     BLANK_FIELD_NUMBER: _builtins.int
     JOINS_FRAGMENTS_FIELD_NUMBER: _builtins.int
+    KEEPS_PASSIVE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """of the group that is on disk; 0: the answer to the opening, perhaps in several receipts"""
     more: _builtins.bool
@@ -282,6 +287,8 @@ class Receipt(_message.Message):
     """in an answer to the opening: the keeper knew nothing of this queue before, or only from a backup"""
     joins_fragments: _builtins.bool
     """in an answer to the opening: a piece may be sent in several fragments"""
+    keeps_passive: _builtins.bool
+    """in an answer to the opening: the keeper understands `Opening.passive`"""
     @_builtins.property
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """in an answer to the opening: messages that the keeper has taken over"""
@@ -300,10 +307,11 @@ class Receipt(_message.Message):
         heir: _builtins.str = ...,
         blank: _builtins.bool = ...,
         joins_fragments: _builtins.bool = ...,
+        keeps_passive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "blank", b"blank", "heir", b"heir", "joins_fragments", b"joins_fragments", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adoptions", b"adoptions", "blank", b"blank", "heir", b"heir", "joins_fragments", b"joins_fragments", "keeps_passive", b"keeps_passive", "more", b"more", "number", b"number", "taken", b"taken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -345,6 +353,7 @@ class Question(_message.Message):
     OPENING_FIELD_NUMBER: _builtins.int
     WANTS_MEMOS_FIELD_NUMBER: _builtins.int
     EMPTY_FIELD_NUMBER: _builtins.int
+    PASSIVE_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """node id"""
     queue: _builtins.str
@@ -362,6 +371,8 @@ class Question(_message.Message):
     """from the owner: it has just started, and asks for the summaries of its queue"""
     empty: _builtins.bool
     """the asking node's copies were up to date, and had no mail to take over; no question then"""
+    passive: _builtins.bool
+    """to the owner: the asking node's copies are passive"""
     @_builtins.property
     def mark(self) -> Global___Mark:
         """of the asking node's copies"""
@@ -389,10 +400,11 @@ class Question(_message.Message):
         opening: Global___Opening | None = ...,
         wants_memos: _builtins.bool = ...,
         empty: _builtins.bool = ...,
+        passive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark", "opening", b"opening"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "empty", b"empty", "mark", b"mark", "opening", b"opening", "outdated", b"outdated", "owner", b"owner", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported", "waits", b"waits", "wants_memos", b"wants_memos"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "empty", b"empty", "mark", b"mark", "opening", b"opening", "outdated", b"outdated", "owner", b"owner", "passive", b"passive", "queue", b"queue", "record", b"record", "taken", b"taken", "unreported", b"unreported", "waits", b"waits", "wants_memos", b"wants_memos"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -566,6 +578,7 @@ class Answer(_message.Message):
     UNSETTLED_FIELD_NUMBER: _builtins.int
     PAST_FIELD_NUMBER: _builtins.int
     MEMOS_FIELD_NUMBER: _builtins.int
+    PASSIVE_FIELD_NUMBER: _builtins.int
     away: _builtins.bool
     """the answering node considers the owner dead"""
     session: _builtins.int
@@ -584,6 +597,8 @@ class Answer(_message.Message):
     """from the owner: it still needs what witnesses have recorded"""
     past: _builtins.str
     """to the owner: an id that changes when the answering node may have forgotten a takeover"""
+    passive: _builtins.bool
+    """the answering node's copies are passive"""
     @_builtins.property
     def heirs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """node ids of nodes that may have taken over mail which only they can name"""
@@ -611,10 +626,11 @@ class Answer(_message.Message):
         unsettled: _builtins.bool = ...,
         past: _builtins.str = ...,
         memos: _abc.Iterable[_builtins.bytes] | None = ...,
+        passive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "has_file", b"has_file", "heirs", b"heirs", "kept_by_you", b"kept_by_you", "memos", b"memos", "other_queues", b"other_queues", "outdated", b"outdated", "own_queue", b"own_queue", "past", b"past", "restored", b"restored", "session", b"session", "unsettled", b"unsettled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["away", b"away", "has_file", b"has_file", "heirs", b"heirs", "kept_by_you", b"kept_by_you", "memos", b"memos", "other_queues", b"other_queues", "outdated", b"outdated", "own_queue", b"own_queue", "passive", b"passive", "past", b"past", "restored", b"restored", "session", b"session", "unsettled", b"unsettled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

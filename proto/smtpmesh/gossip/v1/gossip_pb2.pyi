@@ -806,6 +806,9 @@ class NodePayload(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     RESERVES_FIELD_NUMBER: _builtins.int
+    KEEPS_PASSIVE_FIELD_NUMBER: _builtins.int
+    KEEPER_FIELD_NUMBER: _builtins.int
+    KEEPER_REASON_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """DER; its key verifies all records of this origin"""
     name: _builtins.str
@@ -844,6 +847,12 @@ class NodePayload(_message.Message):
     """as SecondCopies.state in admin.proto"""
     leaving: _builtins.bool
     """`node leave` has drained it"""
+    keeps_passive: _builtins.bool
+    """it can keep passive copies of other nodes' mail"""
+    keeper: _builtins.str
+    """the name of the node that has copies of all its waiting mail, also passive ones"""
+    keeper_reason: _builtins.str
+    """as SecondCopies.keeper_reason in admin.proto"""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -904,10 +913,13 @@ class NodePayload(_message.Message):
         copies: _builtins.str = ...,
         leaving: _builtins.bool = ...,
         reserves: _abc.Iterable[_builtins.str] | None = ...,
+        keeps_passive: _builtins.bool = ...,
+        keeper: _builtins.str = ...,
+        keeper_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "reserves", b"reserves", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "admin_address", b"admin_address", "cannot_store", b"cannot_store", "certificate", b"certificate", "copies", b"copies", "database_timeline", b"database_timeline", "direct_mx", b"direct_mx", "doubts_mx", b"doubts_mx", "draining", b"draining", "forwards_calls", b"forwards_calls", "gossip_address", b"gossip_address", "has_orders", b"has_orders", "keeper", b"keeper", "keeper_reason", b"keeper_reason", "keeps_passive", b"keeps_passive", "leaving", b"leaving", "left", b"left", "machine", b"machine", "mesh_address", b"mesh_address", "mx_failure_level", b"mx_failure_level", "mx_sources", b"mx_sources", "name", b"name", "no_direct_link", b"no_direct_link", "no_transit", b"no_transit", "overloaded", b"overloaded", "peer_rights", b"peer_rights", "receives_at", b"receives_at", "reserves", b"reserves", "routes_digest", b"routes_digest", "section_digests", b"section_digests", "sinks_digest", b"sinks_digest", "software", b"software", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,8 @@ data_dir = "data"
 ca = "ca.crt"
 certificate = "node.crt"
 key = "node.key"
+[queue]
+copies = 1
 [gossip]
 listen = "{address}:7946"
 join = {join}

@@ -63,7 +63,7 @@ class UploadLog:
 
 def play_simulated(plan: LinePlan, seed: int) -> Observation:
     """Play a plan as `real.play_real` does."""
-    with Mesh(seed=seed, queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(seed=seed, queue=QueueSettings(copies=1), sample_s=0) as mesh:
         _declare(mesh, plan)
         for number, size_bytes in enumerate(plan.sizes):
             at = SUBMISSION_S * number / len(plan.sizes)

@@ -22,6 +22,8 @@ CONFIGURATION = """\
 name = "r{number}"
 hostname = "relay-{number}.example.org"
 
+[queue]
+copies = 1
 [gossip]
 listen = "0.0.0.0:7946"
 advertise = "{address}:7946"

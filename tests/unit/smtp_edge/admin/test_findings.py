@@ -115,7 +115,6 @@ JUDGED: list[tuple[Row, dict[str, Any]]] = [
     ),
     (("drains-differ", "out", "warning"), three(drains={"out": True})),
     (("versions-differ", "version", "note"), three(software="2")),
-    (("copies-off", NODE, "note"), {"could_have_copies": True}),
     (("one-copy", NODE, "warning"), {"missing_copies": "no copy"}),
     (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True}),
     (("takeover-unclear", NODE, "critical"), {"asks_for_heirs": True, "missing_copies": "no copy"}),

@@ -11,7 +11,7 @@ from smtp_edge.simulation import HostReply, Mesh
 @pytest.mark.release
 @pytest.mark.slow
 def test_two_nodes_go_on_using_an_unknown_limit_by_the_minute():
-    with Mesh(seed=3, queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(seed=3, queue=QueueSettings(copies=1), sample_s=0) as mesh:
         mesh.host("main", reply_delay_s=0.3, hidden_limits=["30/minute"])
         rng = random.Random(3)
         for node in "ab":
@@ -24,7 +24,7 @@ def test_two_nodes_go_on_using_an_unknown_limit_by_the_minute():
 
 @pytest.mark.slow
 def test_refused_mail_keeps_its_order_and_its_turns_at_the_next_host():
-    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(queue=QueueSettings(copies=1), sample_s=0) as mesh:
         mesh.host("strict", replies=[HostReply("554 Duplicate header 'To'", "dot", recipient="bad@*")])
         mesh.host("spare", backup=True, limits=["1/second"])
         mesh.relay("a", ["strict", "spare"])
@@ -36,7 +36,7 @@ def test_refused_mail_keeps_its_order_and_its_turns_at_the_next_host():
 
 @pytest.mark.slow
 def test_mail_uses_a_host_that_hangs_for_another_domain_rather_than_wait_for_a_rate():
-    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(queue=QueueSettings(copies=1), sample_s=0) as mesh:
         mesh.host("main")
         mesh.host("small", limits=["20/minute"])
         mesh.host("spare", backup=True)
@@ -51,7 +51,7 @@ def test_mail_uses_a_host_that_hangs_for_another_domain_rather_than_wait_for_a_r
 
 @pytest.mark.slow
 def test_refused_mail_gets_the_whole_rate_of_a_backup_host():
-    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(queue=QueueSettings(copies=1), sample_s=0) as mesh:
         mesh.host("main", replies=[HostReply("550 5.7.1 The From address is not verified", "mail", sender="news@*")])
         mesh.host("spare", backup=True, limits=["30/minute"])
         mesh.route("default", via=["main", "spare"], transit=False)
@@ -64,7 +64,7 @@ def test_refused_mail_gets_the_whole_rate_of_a_backup_host():
 
 @pytest.mark.slow
 def test_mail_for_unknown_users_counts_in_a_learned_rate():
-    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(queue=QueueSettings(copies=1), sample_s=0) as mesh:
         unknown_user = HostReply("550 5.1.1 No such user", "rcpt", recipient="*@gone.test")
         mesh.host("main", hidden_limits=["10/second"], replies=[unknown_user])
         mesh.relay("a", ["main"])

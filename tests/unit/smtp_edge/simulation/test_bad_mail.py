@@ -60,7 +60,7 @@ def test_a_refusal_is_a_warning_when_nothing_has_passed_for_a_quarter_of_an_hour
 
 
 def test_a_wrong_last_recipient_is_a_note_from_the_start():
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings()) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1)) as mesh:
         build(mesh, replies=[HostReply(UNKNOWN, "rcpt", recipient="typo*")])
         mesh.send("a", ["ann@example.net", "typo@example.net"])
         for _ in range(30):

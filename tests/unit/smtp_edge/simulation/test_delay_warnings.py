@@ -28,7 +28,7 @@ class Undecided(Sink):
 
 @pytest.fixture
 def mesh():
-    with Mesh(sample_s=0, queue=QueueSettings(delay_notice_s=30, retry_max_s=20)) as mesh:
+    with Mesh(sample_s=0, queue=QueueSettings(copies=1, delay_notice_s=30, retry_max_s=20)) as mesh:
         yield mesh
 
 

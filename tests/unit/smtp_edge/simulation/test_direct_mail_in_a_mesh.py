@@ -19,7 +19,7 @@ class NoOpinion(Sink):
 
 @pytest.fixture
 def mesh():
-    with Mesh(sample_s=0, queue=QueueSettings()) as made:  # with the real time limit for connections
+    with Mesh(sample_s=0, queue=QueueSettings(copies=1)) as made:  # with the real time limit for connections
         yield made
 
 

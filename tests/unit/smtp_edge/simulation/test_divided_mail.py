@@ -141,7 +141,7 @@ def test_a_message_can_be_held_between_its_parts(mesh):
 
 @pytest.mark.release
 def test_deferred_parts_share_a_warning_and_a_bounce():
-    with Mesh(sample_s=0, queue=QueueSettings(delay_notice_s=2400, lifetime_s=4000)) as mesh:
+    with Mesh(sample_s=0, queue=QueueSettings(copies=1, delay_notice_s=2400, lifetime_s=4000)) as mesh:
         mesh.host("main", recipients_max=2, replies=[HostReply("452 4.2.2 Mailbox full", "rcpt", recipient="full*")])
         mesh.relay("a", exits=["main"])
         pairs = zip(people(12), people(12, "full"), strict=True)

@@ -35,7 +35,7 @@ def test_a_backlog_behind_a_firewall_gets_the_whole_rate(mesh, refuse):
 
 
 def test_mail_after_a_start_does_not_wait_for_a_connection_that_the_firewall_drops():
-    with Mesh(queue=QueueSettings()) as mesh:
+    with Mesh(queue=QueueSettings(copies=1)) as mesh:
         declare_flat(mesh, refuse=False)
         mesh.load("a", 2, until=3)
         assert mesh.run(4).delivered == mesh.accepted > 0

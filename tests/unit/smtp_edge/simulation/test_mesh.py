@@ -177,7 +177,7 @@ def test_a_relay_that_dies_with_messages_on_their_way_out_sends_them_again_and_n
 
 @pytest.mark.slow
 def test_a_transfer_without_a_reply_is_repeated_ahead_of_a_backlog() -> None:
-    with Mesh(queue=QueueSettings(in_doubt_hold_s=3)) as mesh:
+    with Mesh(queue=QueueSettings(copies=1, in_doubt_hold_s=3)) as mesh:
         mesh.relay("a")
         for peer, lost_replies in (("b", 0.1), ("c", 0.0)):
             mesh.host(f"exit-{peer}")

@@ -14,7 +14,7 @@ SHOP = "shop@client.test"
 
 @pytest.fixture
 def mesh():
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings()) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1)) as mesh:
         yield mesh
 
 

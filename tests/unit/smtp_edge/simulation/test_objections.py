@@ -17,7 +17,7 @@ LAYOUTS = {"one node": ("a", "a"), "second further on": ("a", "b"), "second behi
 
 
 def open_mesh(**router):
-    return Mesh(seed=1, sample_s=0, queue=QueueSettings(), router=RouterSettings(**router))
+    return Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1), router=RouterSettings(**router))
 
 
 def build(mesh, first="", second="", layout="one node", cost=100):

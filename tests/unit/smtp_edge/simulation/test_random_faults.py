@@ -148,7 +148,7 @@ def test_a_kill_excuses_no_mail_that_has_left_in_time() -> None:
 @pytest.mark.parametrize(("is_taken", "excuses"), [(True, [Excuse.PEER_REPLY]), (False, [])])
 def test_the_wait_for_a_peer_begins_with_its_first_lost_reply(is_taken: bool, excuses: list[Excuse]) -> None:
     parcel = Parcel("a-1", "ann@example.org")
-    with build_pair(queue=QueueSettings(in_doubt_hold_s=2)) as mesh:
+    with build_pair(queue=QueueSettings(copies=1, in_doubt_hold_s=2)) as mesh:
         audit = mesh.run(1)._audit
         sender, peer = mesh.relays.values()
         audit.excuses.record_silence("id", peer, [parcel])

@@ -15,7 +15,7 @@ LOCAL_PROBLEM = "451 4.3.0 Temporary local problem"
 
 @pytest.fixture
 def mesh(request):
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings(**getattr(request, "param", {}))) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1, **getattr(request, "param", {}))) as mesh:
         yield mesh
 
 

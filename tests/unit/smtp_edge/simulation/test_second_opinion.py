@@ -58,7 +58,9 @@ def test_mail_of_a_sender_that_all_refuse_waits_after_a_few_opinions(mesh: Mesh)
     [("Cannot validate", "dot", 2), ("Cannot validate", "rcpt", 4), ("Spam", "dot", 0), ("Scored 9", "dot", 0)],
 )
 def test_mail_that_is_deferred_twice_without_a_reason_tries_the_spare(words, at, moved):
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings(), router=RouterSettings(unexplained_moves_max=2)) as mesh:
+    with Mesh(
+        seed=1, sample_s=0, queue=QueueSettings(copies=1), router=RouterSettings(unexplained_moves_max=2)
+    ) as mesh:
         mesh.host("main", replies=[HostReply(f"450 {words}", at, recipient="odd*")])
         mesh.host("spare", cost=10)
         mesh.relay("a", ["main", "spare"])

@@ -13,7 +13,7 @@ NODES = "abc"
 
 @pytest.fixture
 def mesh():
-    with Mesh(seed=1, queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(seed=1, queue=QueueSettings(copies=1), sample_s=0) as mesh:
         yield mesh
 
 

@@ -14,7 +14,7 @@ UNVERIFIED = "550 5.7.1 The From address is not verified"
 
 @pytest.fixture
 def mesh():
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings()) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1)) as mesh:
         yield mesh
 
 
@@ -114,7 +114,7 @@ def test_the_end_of_a_hang_is_noticed_although_all_mail_waits_in_dead_sessions(m
 
 @pytest.mark.slow
 def test_mail_leaves_its_dead_sessions_when_a_silent_domain_answers_again():
-    with Mesh(queue=QueueSettings(), sample_s=0) as mesh:
+    with Mesh(queue=QueueSettings(copies=1), sample_s=0) as mesh:
         mesh.host("main")
         mesh.relay("a", ["main"])
         mesh.hang("main", "rcpt", recipient="*@dead.test", delay_s=1e6, until=60)

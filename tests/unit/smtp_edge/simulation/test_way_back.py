@@ -95,7 +95,7 @@ def test_a_reload_ends_a_quiet_time(mesh):
 
 @pytest.mark.parametrize("until", [45, 60])
 def test_a_probe_in_a_dead_session_does_not_hide_the_return_of_the_only_host(until):
-    with Mesh(queue=QueueSettings()) as mesh:
+    with Mesh(queue=QueueSettings(copies=1)) as mesh:
         mesh.host("main")
         mesh.relay("a", ["main"])
         mesh.kill("main", at=1)

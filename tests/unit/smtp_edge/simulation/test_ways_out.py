@@ -98,7 +98,7 @@ def test_a_backlog_for_a_hanging_spare_holds_up_no_other_mail_through_its_node()
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_mail_leaves_a_hanging_provider_when_the_spares_at_other_nodes_are_back(seed):
-    with Mesh(seed=seed, sample_s=0, queue=QueueSettings()) as mesh:
+    with Mesh(seed=seed, sample_s=0, queue=QueueSettings(copies=1)) as mesh:
         clients = build(mesh, "ac")
         mesh.hang("main", "rcpt")
         mesh.kill("spare", at=mesh.now + 3 * seed - 3)
@@ -112,7 +112,7 @@ def test_mail_leaves_a_hanging_provider_when_the_spares_at_other_nodes_are_back(
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("sender", [SHOP, "{}@client.test"])
 def test_a_backlog_that_is_larger_than_memory_hides_no_mail_for_another_host(sender, restarts):
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings(active_max=40)) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1, active_max=40)) as mesh:
         mesh.host("slow", limits=["2/second"])
         mesh.host("store")
         mesh.relay("a", ["slow", "store"])
@@ -139,7 +139,7 @@ class HoldsNews(Sink):
 
 
 def test_health_reports_a_line_without_progress_while_other_mail_flows_at_a_rate():
-    with Mesh(seed=1, sample_s=0, queue=QueueSettings()) as mesh:
+    with Mesh(seed=1, sample_s=0, queue=QueueSettings(copies=1)) as mesh:
         mesh.host("main", limits=["1/minute"])
         mesh.relay("a", ["main"])
         mesh.sink(HoldsNews)

@@ -37,8 +37,7 @@ def quiet() -> Iterator[None]:
 
 @pytest.fixture
 def well(served: Served, monkeypatch: pytest.MonkeyPatch) -> Served:
-    """All members are reachable, and have the same routes. The operator has chosen how mail is kept."""
-    monkeypatch.setattr(served.view.copies, "could_have_copies", lambda: False)
+    """All members are reachable, and have the same routes."""
     info = served.view._info
     monkeypatch.setattr(served.view, "_info", lambda name, number, **_: info(name, number))
     members = [replace(member, state=MemberState.UP) for member in served.view.members()[1:]]

@@ -101,7 +101,7 @@ def test_inherited_mail_whose_reply_was_lost_keeps_its_schedule() -> None:
 
 @pytest.mark.parametrize(("attempts", "age_s", "pause_s"), [(4, 70, 80), (20, 70, 80), (1, 9000, 10), (20, -5, 10)])
 def test_the_pause_follows_the_age(attempts: int, age_s: int, pause_s: int) -> None:
-    policy = RetryPolicy.from_settings(QueueSettings())
+    policy = RetryPolicy.from_settings(QueueSettings(copies=1))
     next_at = policy.next_attempt_at(attempts, AT - timedelta(seconds=age_s), AT, random.Random(1))
     assert 0.75 * pause_s <= (next_at - AT).total_seconds() <= pause_s
 

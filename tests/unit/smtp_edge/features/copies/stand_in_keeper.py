@@ -45,7 +45,7 @@ class Keeper:
     def add(self, changes: QueueChanges) -> None:
         self.changes.append(changes)
 
-    async def wait_for_ack(self, queue_id: str) -> bool:
+    async def wait_for_copy(self, queue_id: str) -> bool:
         return self.answer
 
     async def wait_until_safe(self) -> bool:

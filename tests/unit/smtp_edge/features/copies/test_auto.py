@@ -20,7 +20,7 @@ def close_meshes():
 
 def build(names, workers=(), closed=(), copies="auto"):
     """Return a running mesh whose only host defers all mail."""
-    mesh = Mesh(queue=replace(QUEUE, copies=copies, given=frozenset(), retry_first_s=3, retry_max_s=3), sample_s=0)
+    mesh = Mesh(queue=replace(QUEUE, copies=copies, retry_first_s=3, retry_max_s=3), sample_s=0)
     MESHES.append(mesh)
     mesh.host("out")
     for name in names:
@@ -60,12 +60,10 @@ def test_three_machines_lose_nothing_with_a_disk(workers):
     assert (deliver(mesh, 20), mesh.doubled) == (mesh.accepted, 0)
 
 
-@pytest.mark.parametrize(
-    ("names", "closed", "state"), [("ab", (), "few-machines"), ("abc", ("ac",), "missing-links")], ids=["pair", "chain"]
-)
-def test_other_layouts_keep_one_copy_in_silence_and_send_without_their_neighbour(names, closed, state):
+@pytest.mark.parametrize(("names", "closed"), [("ab", ()), ("abc", ("ac",))], ids=["pair", "chain"])
+def test_other_layouts_keep_passive_copies_in_silence_and_send_without_their_neighbour(names, closed):
     mesh = build(names, closed=closed)
-    assert (set(list_states(mesh).values()), list_warnings(mesh)) == ({state}, [])
+    assert (set(list_states(mesh).values()), list_warnings(mesh)) == ({"passive"}, [])
     send(mesh, "a")
     mesh.kill("b")
     mesh.kill("a")
@@ -118,7 +116,7 @@ def test_a_node_that_has_lost_its_keepers_warns():
     assert (list_states(mesh), list_warnings(mesh, "a")) == ({"a": "no-keeper"}, ["one-copy"])
 
 
-@pytest.mark.parametrize(("leaves", "state"), [(True, "few-machines"), (False, "copied")])
+@pytest.mark.parametrize(("leaves", "state"), [(True, "passive"), (False, "copied")])
 def test_copies_end_after_a_node_has_left_but_not_during_its_maintenance(leaves, state):
     mesh = build("abc")
     mesh.relays["c"].node.copies.is_leaving = leaves
@@ -128,9 +126,3 @@ def test_copies_end_after_a_node_has_left_but_not_during_its_maintenance(leaves,
     mesh.run(UNFIT_S + 5)
     assert (list_states(mesh), list_warnings(mesh)) == ({"a": state, "b": state}, [])
     assert bool(mesh.relays["a"].node.copies.feed.record.keepers) is not leaves
-
-
-@pytest.mark.parametrize(("names", "is_noted"), [("ab", False), ("abc", True)])
-def test_three_machines_without_copies_get_a_note(names, is_noted):
-    mesh = build(names, copies=1)
-    assert ("copies-off" in [item.cause for item in mesh.health(notes=True)]) is is_noted

@@ -337,11 +337,11 @@ def test_mail_gets_its_copy_elsewhere_if_the_next_keeper_falls_silent_before_it_
     site = build("abcd")
     first, open_session, silent = site.keeper_of("a"), Feed._open_for_writing, list[str]()
 
-    async def open_in_vain(feed: Feed, node: Any, connection: Any) -> Any:
+    async def open_in_vain(feed: Feed, node: Any, connection: Any, **mode: bool) -> Any:
         if feed._name == "a" and not silent:
             silent.extend(name for name, relay in site.relays.items() if relay.node_id == node)
             site.relays[silent[0]].freeze(60)
-        return await open_session(feed, node, connection)
+        return await open_session(feed, node, connection, **mode)
 
     site.mesh.freeze("a", 13)
     site.mesh.kill(first)

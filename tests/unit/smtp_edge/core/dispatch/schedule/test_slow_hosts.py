@@ -16,7 +16,7 @@ from tests.unit.smtp_edge.core.send.slow_servers import Slow, slow_server
 from tests.waiting import until
 
 SLOW_S, QUICK_S = 30.0, 0.5
-PATIENT = QueueSettings(free_bytes_min=0, active_max=400)
+PATIENT = QueueSettings(copies=1, free_bytes_min=0, active_max=400)
 
 
 @pytest.mark.release
