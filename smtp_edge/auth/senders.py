@@ -5,6 +5,7 @@
 
 A user may have several lines, and one who has none may use no address.
 Everybody may use the null reverse-path, for bounces and receipts.
+An address that a line names exactly is signed as From only for those who may use it.
 """
 
 from functools import partial
@@ -32,6 +33,7 @@ class SenderMap:
             for field in fields:
                 owners.setdefault(line.parse_pattern(field), set()).add(user.strip())
         self._owners = PatternMap(ADDRESSES, owners)
+        self._named = PatternMap(ADDRESSES, {key: users for key, users in owners.items() if _is_exact(key)})
 
     @classmethod
     def load(cls, path: Path) -> SenderMap:
@@ -46,3 +48,12 @@ class SenderMap:
     def permits(self, user: str, sender: str) -> bool:
         """Return True if the user may send mail with this reverse-path."""
         return not sender or any(user in users for users in self._owners.find(sender))
+
+    def is_anothers(self, user: str, author: str) -> bool:
+        """Return True if another user's line names an address exactly, and no line of this user matches it."""
+        return bool(self._named.find(author)) and not self.permits(user, author)
+
+
+def _is_exact(pattern: str) -> bool:
+    """Return True for the pattern of one whole address."""
+    return "*" not in pattern and bool(pattern.rpartition("@")[0])

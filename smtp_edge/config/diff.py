@@ -25,6 +25,7 @@ RESTART = (
     "node.data_dir",
     "node.workers",
     "queue.store",
+    "queue.store_password_file",  # it belongs to the server in `store`
     "queue.copies",
     "gossip",
     "mesh.listen",

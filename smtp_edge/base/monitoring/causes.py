@@ -904,7 +904,7 @@ class Cause(enum.StrEnum):
         step="Bring their endpoint back. Mail is not affected.",
         text="""
             So many delivery events wait that new ones are dropped for good. Mail is not affected. Bring the endpoint
-            back, free disk space, or raise `events.waiting_max`.
+            back, free disk space, or remove `events.waiting_max`.
         """,
     )
     OVERLOADED = Entry(

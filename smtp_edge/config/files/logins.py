@@ -18,6 +18,7 @@ OWNER_KEYS = ("user", "client_id", "domain")
 """The keys that say whose password a section has."""
 SERVER_KEYS = ("host", "port", "mx_lookup", "socket", "url", "token_url", "imap", "provider", "protocol")
 """The keys that say where the password is sent."""
+DATABASE_KEYS = ("store", "database")
 
 
 class Account:
@@ -63,10 +64,7 @@ class Account:
             sections = _list_sections(read_sources(self._config).merge(), self._kind)
         except ConfigurationError as error:
             raise TextFileError("the configuration has a mistake; correct it and run `smtpmesh reload`") from error
-        for section in sections:
-            if section.get("name") == self._name:
-                return _pick(section) != self._written
-        return True
+        return not any(section.get("name") == self._name and _pick(section) == self._written for section in sections)
 
 
 def _list_sections(raw: Mapping[str, Any], kind: str) -> list[Mapping[str, Any]]:
@@ -75,4 +73,6 @@ def _list_sections(raw: Mapping[str, Any], kind: str) -> list[Mapping[str, Any]]
 
 
 def _pick(section: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: section[key] for key in (*OWNER_KEYS, *SERVER_KEYS) if key in section}
+    """Return the keys of an account from a section, or for a sink from its `with`."""
+    keys = section["with"] if isinstance(section.get("with"), dict) else section
+    return {key: keys[key] for key in (*OWNER_KEYS, *SERVER_KEYS, *DATABASE_KEYS) if key in keys}

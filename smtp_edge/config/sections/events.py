@@ -61,5 +61,5 @@ class EventSettings(Section):
     """Most requests at the same time."""
     batch_max: Annotated[int, Meta(ge=1, le=EVENTS_PER_ENTRY)] = 1
     """Most events in one request. Above 1, each request has a JSON array of events."""
-    waiting_max: Annotated[int, Meta(ge=1)] = 100_000
-    """New events are dropped while those of this many attempts wait. They do not count as mail."""
+    waiting_max: Annotated[int, Meta(ge=0)] = 0
+    """New events are dropped while those of this many attempts wait. 0 = only the disk limits them."""

@@ -39,6 +39,10 @@ log = structlog.get_logger()
 
 LOW_DISK_WAITING_MAX = 1000
 """Most attempts whose events may wait while disk space is low, so that they leave the last free space to mail."""
+ENTRY_BYTES = 2048
+"""About what the events of one attempt take on the disk, with their rows and indexes."""
+FREE_SHARE = 0.25
+"""Waiting events may take this share of the space that is still free, which is a fifth of what they found."""
 DROPPED_SHOWN_S = 900.0
 """How long `smtpmesh health` reports that events were dropped."""
 _PROVIDER_ID = re.compile(r"2\d\d\b.*?(?:\bqueued as |\bid=)<?([^\s<>;,]+)|250 Ok ([0-9a-f-]{36,})$", re.IGNORECASE)
@@ -168,6 +172,7 @@ class EventWriter:
     settings: EventSettings
     count_waiting: Callable[[], int]
     is_disk_low: Callable[[], bool]
+    read_free_bytes: Callable[[], int]
     reporter: Reporter
     problems: Problems
 
@@ -191,7 +196,7 @@ class EventWriter:
         if not wanted:
             return []
         waiting = self.count_waiting()
-        if waiting >= self.settings.waiting_max or (waiting >= LOW_DISK_WAITING_MAX and self.is_disk_low()):
+        if self._is_full(waiting):
             # Event events.dropped: Delivery events were dropped, because too many wait or the queue cannot store them.
             log.warning("events.dropped", queue_id=entry.queue_id, count=len(wanted))
             text = f"delivery events are dropped, because those of {waiting} attempts wait for the endpoint"
@@ -200,6 +205,13 @@ class EventWriter:
         lines = list(encode_events(wanted, entry, at, message_id))
         starts = range(0, len(lines), EVENTS_PER_ENTRY)
         return [self._enclose(lines[start : start + EVENTS_PER_ENTRY], at) for start in starts]
+
+    def _is_full(self, waiting: int) -> bool:
+        """Return True if there is no room for more than `waiting` entries with events."""
+        if 0 < self.settings.waiting_max <= waiting:
+            return True
+        is_over_share = waiting * ENTRY_BYTES >= FREE_SHARE * self.read_free_bytes()
+        return waiting >= LOW_DISK_WAITING_MAX and (is_over_share or self.is_disk_low())
 
     def _enclose(self, lines: Sequence[bytes], at: datetime) -> NewEntry:
         queue_id = self.reporter.new_queue_id(at)

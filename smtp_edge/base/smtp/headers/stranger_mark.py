@@ -3,6 +3,7 @@
     X-smtpmesh-Stranger: yes             in a file of the `archive` sink, and in the output of `queue cat`
     X-smtpmesh-Stranger: from=ADDRESS    in incoming mail whose From address could pass for one of ours
     X-smtpmesh-Stranger: field=NAME      in incoming mail with a field that a provider would obey
+    X-smtpmesh-Unproven: from=ADDRESS    in incoming mail whose own From address no provider may get
 
 Whoever submits a message with the first form counts as a stranger. The second holds only while From has that address,
 so that a list manager behind the node, which replaces From, gets its posts signed. The third concerns only the named
@@ -30,6 +31,7 @@ ADDRESS_CHARACTERS_MAX = 900
 """A longer address is cut, so that its field fits into a line."""
 _MARKS = re.compile(rb"^X-smtpmesh-Stranger:\s*+(\S++)", re.IGNORECASE | re.MULTILINE)
 """Matches the field also after another server has folded it, or changed the case of its name."""
+_UNPROVEN = re.compile(rb"^X-smtpmesh-Unproven:\s*+(\S++)", re.IGNORECASE | re.MULTILINE)
 _FROM = re.compile(rb"^From[ \t]*+:(.*+(?:\n[ \t].*+)*+)", re.IGNORECASE | re.MULTILINE)
 
 
@@ -42,7 +44,7 @@ def is_marked(header: bytes) -> bool:
         return False
     if b"yes" in marks or len(header) >= HEADER_KEPT_MAX:  # From may stand beyond the part that is kept
         return True
-    return any(_name_author(author) in marks for author in _list_authors(header))
+    return any(_name_author(author) in marks for author in list_authors(header))
 
 
 def list_foreign_fields(header: bytes) -> set[bytes]:
@@ -75,11 +77,27 @@ def mark_authors(header: bytes, is_ours: Callable[[str], bool] = lambda _address
 
     A missing From, or an address without a whole domain, could too, because a server of ours would complete it.
     """
-    authors = _list_authors(header)
+    authors = list_authors(header)
     is_complete = all("." in author.rpartition("@")[2].strip(".") for author in authors)
     if not is_complete or not 0 < len(authors) <= AUTHORS_MAX:
         return [MARK]
     return [b"X-smtpmesh-Stranger: %b\r\n" % _name_author(author) for author in authors if is_ours(author)]
+
+
+def mark_unproven(author: str) -> bytes:
+    """Return the field to put before a stranger's header whose From address is ours, and is proved by nothing."""
+    return b"X-smtpmesh-Unproven: %b\r\n" % _name_author(author)
+
+
+def may_be_unproven(header: bytes) -> bool:
+    """Return False if the beginning of a header shows that `find_unproven` would find nothing."""
+    return b"-Unproven:" in header
+
+
+def find_unproven(header: bytes) -> str:
+    """Return the From address that is marked as unproven, or an empty string."""
+    marks = set(_UNPROVEN.findall(header))
+    return next((author for author in list_authors(header) if _name_author(author) in marks), "")
 
 
 def mark_instructions(header: bytes) -> bytes:
@@ -90,7 +108,8 @@ def mark_instructions(header: bytes) -> bytes:
     return MARK if has_instructions(header) else b""
 
 
-def _list_authors(header: bytes) -> list[str]:
+def list_authors(header: bytes) -> list[str]:
+    """Return the addresses in the From fields of a header."""
     values = (value.replace(b"\r", b"").replace(b"\n", b"") for value in _FROM.findall(header))
     return find_mailboxes(value.decode("utf-8", "surrogateescape") for value in values)
 

@@ -76,12 +76,19 @@ async def depart(chain: SinkChain, envelope: Envelope, failures: int = 0) -> Env
             if matching := configured.rule.select(MessageFacts(None, envelope.sender, envelope.recipients)):
                 answer = await configured.ask("depart", configured.sink.depart(narrowed(envelope, matching)), Envelope)
                 envelope = envelope if answer is None else _readdress(configured, envelope, matching, answer)
-    except SinkFailure as failure:  # nothing was sent, so the next hop is neither in doubt nor to blame
-        result = _failed(configured, envelope.recipients, failures, failure)
-        return replace(result, kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
+    except SinkFailure as failure:
+        return fail_departure(configured, envelope, failures, failure)
     finally:
         chain.release()
     return envelope
+
+
+def fail_departure(
+    configured: ConfiguredSink, envelope: Envelope, failures: int, failure: SinkFailure
+) -> AttemptResult:
+    """Return the result after a `depart` sink has failed. Nothing was sent, so the hop is not in doubt or to blame."""
+    result = _failed(configured, envelope.recipients, failures, failure)
+    return replace(result, kind=OutcomeKind.MESSAGE_REFUSED, reading=None)
 
 
 def _readdress(configured: ConfiguredSink, envelope: Envelope, seen: Sequence[Recipient], answer: Envelope) -> Envelope:

@@ -148,5 +148,6 @@ def _refuse_post(state: State, identity: str) -> list[Effect]:
     post = state.decide(identity)
     if post is None:
         return []
+    state.forget_digest(identity)
     author, subject, message_id = post
     return [("refused", author, subject, message_id)] if author else []

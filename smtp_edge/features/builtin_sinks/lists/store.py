@@ -167,6 +167,16 @@ class State:
         self._run("DELETE FROM tokens WHERE list = ? AND argument = ?", self._list, identity)
         return None if row is None else tuple(map(str, row))
 
+    def note_digest(self, identity: str, digest: str) -> None:
+        """Record under which `digest` the journal knows a held post, by which it recognises repeats."""
+        statement = "INSERT OR IGNORE INTO journal VALUES (?, ?, ?)"
+        self._run(statement, f"digest {identity}", json.dumps([[digest]]), self.now)
+
+    def forget_digest(self, identity: str) -> None:
+        """Let a post that was refused count as new if it is sent again."""
+        digest = "SELECT json_extract(effects, '$[0][0]') FROM journal WHERE identity = ?1"
+        self._run(f"DELETE FROM journal WHERE identity IN (?1, ({digest}))", f"digest {identity}")
+
     def held_count(self) -> int:
         """Return the number of held posts that wait for an owner's decision."""
         statement = "SELECT count(*) FROM held WHERE list = ? AND decided_at IS NULL"
@@ -295,6 +305,9 @@ class Store:
             day = int(now // DAY_S)
             self._connection.execute("DELETE FROM bounces WHERE day < ?", (day - BOUNCE_DAYS,))
             self._connection.execute("DELETE FROM answers WHERE day < ?", (day,))
+            unanswered = "SELECT id FROM held WHERE decided_at IS NULL AND at < ?"
+            for (identity,) in self._connection.execute(unanswered, (now - HELD_LIFE_S,)).fetchall():
+                State(self._connection, "", now).forget_digest(identity)
             query = "SELECT id FROM held WHERE coalesce(decided_at, at) < ?"
             gone = self._connection.execute(query, (now - JOURNAL_LIFE_S,)).fetchall()
             self._connection.executemany("DELETE FROM held WHERE id = ?", gone)

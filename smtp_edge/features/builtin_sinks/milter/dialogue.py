@@ -131,6 +131,8 @@ class Dialogue:
         self.new_body_bytes: int | None = None
         """The size of the new body so far, or None if the body is unchanged. The caller stores the chunks."""
         self.verdict: Verdict | None = None
+        self.refusal: Reject | None = None
+        """The refusal of the last recipient, which does not end the message. The caller resets it."""
         self.ended = False
         """True once the filter has given its final answer."""
         self.may_continue = False
@@ -186,7 +188,11 @@ class Dialogue:
         """Record the verdict in a final answer to a command, and whether it ends the session. Raises MilterError."""
         if answer is Plain.DISCARD and command in (MilterCommand.CONNECT, MilterCommand.HELO):
             raise MilterError("a session cannot be discarded")
-        self.verdict = read_verdict(answer)
+        verdict = read_verdict(answer)
+        if command is MilterCommand.RCPT and isinstance(verdict, Reject):
+            self.refusal = verdict
+            return
+        self.verdict = verdict
         if answer is Plain.SKIP:
             if command is not MilterCommand.BODY:
                 raise MilterError("SKIP outside the body")

@@ -5,7 +5,7 @@ the session: client, HELO, envelope, header and body. Further messages of that s
 The sink's rule can therefore select recipients, and clients that send no message cost the filter nothing. This design
 has these consequences:
 
-- If the filter refuses the client or one recipient, the whole message is refused, because there is only one reply.
+- If the filter defers one recipient, the whole message is deferred, because there is only one reply.
 - If the filter is down, hangs, answers wrongly or replaces a protected body, the message stays unchanged.
 - The sender is not informed of added or removed recipients. If all are removed, the message is discarded.
 - The macro `i` is an id that only this filter sees, because the message has no queue id yet.
@@ -52,7 +52,7 @@ from smtp_edge.features.builtin_sinks.milter.wire import (
     build_texts,
     encode,
 )
-from smtp_edge.sinks.api import Message, OutsideServer, Quarantine, Sink, Verdict, offload
+from smtp_edge.sinks.api import Message, OutsideServer, Quarantine, Recipient, Reject, Sink, Verdict, offload
 from smtp_edge.sinks.message.fields import make_field
 
 log = structlog.get_logger()
@@ -106,6 +106,7 @@ class Milter(Sink):
             async with self._server.call(), self._open_session(message.client, new_body) as session:
                 await session.tell(message, message_id, self.node.hostname)
             dialogue = session.dialogue
+            message.refused = {recipient: refusal.reply for recipient, refusal in session.refused.items()}
             apply_changes(message, dialogue.changes, leading_space=dialogue.leading_space)
             if dialogue.new_body_bytes is not None:
                 new_body.seek(0)
@@ -155,6 +156,8 @@ class MilterSession:
         self._new_body = new_body
         self._knows_client = connection.options is not None
         self.dialogue = Dialogue(OFFERED)
+        self.refused: dict[Recipient, Reject] = {}
+        """The recipients that the filter has refused for good."""
 
     async def negotiate(self) -> None:
         """Negotiate the protocol options with the filter. Call this first. Raises MilterError."""
@@ -178,9 +181,15 @@ class MilterSession:
         parameters = sender_parameters(envelope, message.size_bytes)
         await self._send_command(MilterCommand.MAIL, build_texts(f"<{envelope.sender}>", *parameters), macros)
         for recipient in envelope.recipients:
+            self.dialogue.refusal = None
             await self._send_command(
                 MilterCommand.RCPT, build_texts(f"<{recipient.address}>"), macros | recipient_macros(recipient)
             )
+            if self.dialogue.refusal is not None:
+                self.refused[recipient] = self.dialogue.refusal
+        if self.refused and self.refused.keys() >= set(envelope.recipients):
+            self.dialogue.verdict = next(iter(self.refused.values()))
+            return
         await self._send_command(MilterCommand.DATA, b"", macros)
         await self._send_header(message, macros)
         await self._send_body(message)

@@ -38,7 +38,7 @@ def bind(name: str, sink: Sink, to: str = "*") -> ConfiguredSink:
 async def test_an_exemption_for_one_recipient_leaves_the_filter_on_for_the_others() -> None:
     scanner = Says(Reject("a virus"))
     configured_sinks = [bind("exempt", Says(Accept(), adds="copy@example.org"), ABUSE), bind("scanner", scanner)]
-    outcome = await ask(configured_sinks, MAIL, recipients=[ABUSE, ANN])
+    outcome = await ask(configured_sinks, MAIL, recipients=[ABUSE, ANN], stranger=True)
     assert scanner.seen == [ANN]
     assert outcome.held == ((ANN, "refused by sink scanner: 550 5.7.1 a virus"),)
 

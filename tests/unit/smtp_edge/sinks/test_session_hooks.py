@@ -260,13 +260,13 @@ async def test_a_verdict_does_not_carry_over_to_the_next_transaction(tmp_path: P
 # -- for some of the recipients ----------------------------------------------------------------------------------------
 
 
-async def test_a_rule_narrows_what_is_refused_and_the_refused_part_waits_for_an_operator(tmp_path: Path) -> None:
+async def test_a_rule_narrows_what_is_refused_and_an_own_client_gets_a_bounce(tmp_path: Path) -> None:
     sink = AtData(Reject("a virus"))
     async with door(tmp_path, bound(sink, f"rcpt to={BOB}")) as opened:
         assert (await submit(opened, ANN, BOB))[-1].startswith("250")
         assert sink.asked == [BOB]
         (message,) = opened.acceptor.messages
-        assert message.held == ((Recipient(BOB), "refused by sink AtData: 550 5.7.1 a virus"),)
+        assert (message.held, [recipient.address for recipient, _ in message.refused]) == ((), [BOB])
         assert b"X-Seen" not in (message.data.inline or b""), "a sink that refuses edits nothing"
 
 

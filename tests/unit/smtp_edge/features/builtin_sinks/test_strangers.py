@@ -134,7 +134,6 @@ async def test_a_strangers_author_is_marked_instead_of_becoming_ours(name: str, 
     ("name", "settings", "rule"),
     [
         ("rewrite", {"strangers": True}, ""),
-        ("rewrite", {"outgoing": True}, ""),
         ("rewrite", {}, "client=192.0.2.0/24"),
         ("header_checks", {"strangers": True}, ""),
         ("header_checks", {}, "client=192.0.2.0/24"),

@@ -200,12 +200,12 @@ async def test_a_message_that_is_refused_for_lack_of_a_copy_is_taken_back(store,
 
 
 async def test_a_message_cannot_be_claimed_while_it_may_yet_be_refused(store, keeper, monkeypatch) -> None:
-    async def wait_for_ack(queue_id: str) -> bool:
+    async def wait_for_copy(queue_id: str) -> bool:
         assert not await store.claim(10, AT)
         return True
 
     keeper.requires_copy = True
-    monkeypatch.setattr(keeper, "wait_for_ack", wait_for_ack)
+    monkeypatch.setattr(keeper, "wait_for_copy", wait_for_copy)
     assert not (await store.put(build_new(), claim=False)).claims
     assert [claim.delivery.attempts for claim in await store.claim(10, AT)] == [0]
 

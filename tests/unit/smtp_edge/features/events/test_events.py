@@ -100,11 +100,13 @@ def test_the_id_of_the_provider_is_taken_from_its_reply(reply, wanted) -> None:
 
 
 @pytest.mark.parametrize(
-    ("waiting", "is_disk_low", "stored"), [(99_999, False, 1), (100_000, False, 0), (999, True, 1), (1000, True, 0)]
+    ("waiting", "is_disk_low", "stored"), [(999_999, False, 1), (1_000_000, False, 0), (999, True, 1), (1000, True, 0)]
 )
 def test_events_are_dropped_before_they_take_the_last_disk_space(waiting, is_disk_low, stored) -> None:
     reporter = SimpleNamespace(new_queue_id=lambda at: "e", node_id="n", lifetime=timedelta(days=1))
-    writer = EventWriter(EventSettings(), lambda: waiting, lambda: is_disk_low, reporter, Problems(lambda: 0.0))
+    writer = EventWriter(
+        EventSettings(), lambda: waiting, lambda: is_disk_low, lambda: 8_192_000_000, reporter, Problems(lambda: 0.0)
+    )
     claim = Claim(make_entry(), QueuedDelivery("q", 0, "default", (ANN,)), 1)
     settlement = writer.add_to(claim, Settlement("q", 0, 1, DeliveryState.RELAYED, hop="host:a"), AT)
     assert [new.entry.has_events for new in settlement.reports] == [True] * stored

@@ -265,6 +265,19 @@ async def test_owners_are_notified_once_of_a_repeated_held_post(open_village: Ma
     assert len(village.take(OWNER)) == 1
 
 
+async def test_a_refused_post_counts_as_new_when_it_comes_again(open_village: Make) -> None:
+    village = await make_of(open_village)
+    post = b"From: eve@x.test\r\nMessage-ID: <1@x.test>\r\n\r\nhello\r\n"
+    await village.world.send(post, EVE, TALK)
+    (notice,) = village.take(OWNER)
+    _, refuse = re.findall(r"talk-confirm\+[a-z0-9]+@l\.test", notice.body.decode())
+    await village.write(OWNER, refuse)
+    village.world.take()
+    await village.join(ANN, EVE)
+    await village.world.send(post, EVE, TALK)
+    assert [one.body for one in village.take(ANN)] == [b"hello\r\n"]
+
+
 async def test_nobody_makes_up_a_bounce_for_another_member(open_village: Make) -> None:
     village = await make_of(open_village, bounces_max=1)
     await village.join(ANN, BOB)

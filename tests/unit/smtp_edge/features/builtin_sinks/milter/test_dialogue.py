@@ -73,7 +73,7 @@ def test_macros_are_the_usual_ones_or_those_that_the_filter_asks_for() -> None:
         (ReplyCode(Reply(550, "x" * 5000)), Reject("x" * 400, 550, "5.7.1")),
     ],
 )
-@pytest.mark.parametrize("command", [MilterCommand.MAIL, MilterCommand.RCPT, MilterCommand.BODY, MilterCommand.END])
+@pytest.mark.parametrize("command", [MilterCommand.MAIL, MilterCommand.BODY, MilterCommand.END])
 def test_a_final_verdict_ends_the_dialogue(command: MilterCommand, answer: Answer, verdict: Verdict | None) -> None:
     dialogue = agreed()
     assert dialogue.take_answer(command, answer)

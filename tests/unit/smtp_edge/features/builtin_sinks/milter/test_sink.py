@@ -209,6 +209,22 @@ async def test_a_message_whose_recipients_are_all_removed_is_discarded() -> None
     assert outcome == Outcome("250 2.0.0 Ok")
 
 
+@pytest.mark.parametrize(
+    ("answers", "reply", "refused"),
+    [("cr", "", ["b@x.test"]), ("rc", "", ["a@x.test"]), ("rr", "550", []), ("rt", "451", [])],
+)
+async def test_a_refusal_of_one_recipient_spares_the_other(answers: str, reply: str, refused: list[str]) -> None:
+    in_turn = (packet(answer.encode()) for answer in answers)
+
+    class Next:
+        def __iter__(self):
+            yield next(in_turn)
+
+    async with filter_of({b"R": Next()}) as (_, address):
+        outcome = await ask(milter(address), MAIL, recipients=("a@x.test", "b@x.test"))
+    assert (outcome.reply[:3], [address for address, _ in outcome.refused]) == (reply, refused)
+
+
 async def test_mail_is_held_for_the_reason_that_the_filter_gives() -> None:
     outcome = await ask_with(packet(b"q", b"smells\n bad\0"), packet(b"h", b"X-Spam\0yes\0"), packet(b"c"))
     assert outcome.held == (("a@x.test", "smells bad"), ("b@x.test", "smells bad"))
