@@ -88,7 +88,8 @@ ONLY_MAIN = 'sink = [{ use = "transport", with = { tables = "static:smtp:[a]", h
 def test_a_wait_says_that_a_table_keeps_mail_from_failing_over(smtp_cluster):
     smtp_cluster.provider("main").kill()
     send(smtp_cluster.address)
-    wait_until(lambda: "only the hops that a transport table" in explain(smtp_cluster), 60, "the timeout names it")
+    words = "only the hops that its route, a transport table"
+    wait_until(lambda: words in explain(smtp_cluster), 60, "the timeout names it")
 
 
 def test_the_death_of_a_node_is_unmet_until_the_application_tries_that_node(smtp_cluster):
