@@ -96,4 +96,4 @@ def test_a_default_that_is_written_out_is_a_difference_where_that_changes_its_me
     overrides = build(limits={"hops_max": 9}, listener=[{"limits": {"hops_max": 50}}])
     assert compare(inherits, overrides).live == ("listener[smtp].limits",)
 
-    assert compare(build(), build(limits={"hops_max": 50}, queue={"copies": 1})) == ConfigurationDiff()
+    assert compare(build(), build(limits={"hops_max": 50}, queue={"copies": "auto"})) == ConfigurationDiff()

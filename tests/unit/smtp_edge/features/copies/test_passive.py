@@ -15,7 +15,8 @@ from smtp_edge.features.copies.states import KeeperPenalty, explain_keeper
 from smtp_edge.simulation import HostReply, Mesh
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
-DEFAULTS = QueueSettings(copies="auto", retry_first_s=3, retry_max_s=3)
+DEFAULTS = QueueSettings(retry_first_s=3, retry_max_s=3)
+"""The key `copies` has its default."""
 
 
 @pytest.fixture
