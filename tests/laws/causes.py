@@ -102,7 +102,7 @@ NEXT_MINUTE = "the end of a backlog waits for the next hidden minute"
 
 
 SHARES = {
-    "a host leaves a burst for one domain unanswered": 0.1,
+    "a host leaves a burst for one domain unanswered": 0.05,
     "one host refuses a burst, and the next has a low rate": 0.03,
     "much of a backlog is refused or unanswered": 0.02,
     NEXT_MINUTE: 0.01,

@@ -35,7 +35,7 @@ NEW_SEEDS = range(10**7, 10**8, NEW_COUNT)
 BROKEN_SHARES = {
     "provider": 0.02,
     "node": 0.02,
-    "mail": 0.08,
+    "mail": 0.05,
     "fault": 0.02,
     "waiting": 0.02,
     "ordinary": 0.01,
