@@ -5,12 +5,15 @@ from dataclasses import replace
 
 from smtp_edge.base.storage.spool import SpoolWriter
 from smtp_edge.envelope import Client, Envelope, MailData, Origin
-from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
+from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header
 from smtp_edge.sinks.message.message import Content, Editing, Headers, Message, narrowed, rewrite
 from smtp_edge.sinks.message.new_body import Scratch
 from smtp_edge.sinks.message.protection import DKIM_FIELDS, find_broken, read_tags
+
+_NOT_STORED = ("listener", "ehlo")
+"""The keys of rules whose values the queue does not keep."""
 
 
 async def edit_again(
@@ -26,6 +29,7 @@ async def edit_again(
     """Return a message after the repeatable sinks of some events, `data` or `originate`, have edited it.
 
     Verdicts are ignored. A result in a spool file is a new file. Raises SinkFailure, StoreError or MailDataLost.
+    It is a SinkFailure too if a sink would edit the message, but the queue lacks a value that its rule asks for.
     """
     content = await Content.load(data)
     fields = content.header.fields
@@ -35,13 +39,20 @@ async def edit_again(
             headers = Headers(fields).all
             stranger = origin.stranger_wrote_from
             facts = MessageFacts(client, envelope.sender, envelope.recipients, data.size_bytes, headers, "", stranger)
-            recipients = configured.select(facts)
+            decidable = _drop_unknown_terms(configured) if "data" in events else configured
+            recipients = decidable.select(facts)
             if recipients is None:
                 continue
             message = Message(client, narrowed(envelope, recipients).with_origin(origin), content, fields, editing)
             call = configured.sink.data(message) if event == "data" else configured.sink.originate(message)
             await configured.ask(event, call, object)
-            envelope = message.readdress(envelope)
+            edited = message.readdress(envelope)
+            if decidable.rule != configured.rule and (edited, message.fields) != (envelope, fields):
+                raise SinkFailure(
+                    f"the rule of sink {configured.name} needs the listener or HELO name, which the queue does not"
+                    " keep: select that sink's mail by `client`, `auth` or `mail from`"
+                )
+            envelope = edited
             fields = message.fields
             editing = message.editing or editing
         fields = _drop_outdated_signatures(content.header.fields, fields)
@@ -60,6 +71,12 @@ def _list_sinks(chain: SinkChain, events: Sequence[str]) -> list[tuple[str, Conf
         for event, configured in calls
         if configured.sink.is_repeatable and (event in events or configured.sink.takes_own_mail)
     ]
+
+
+def _drop_unknown_terms(configured: ConfiguredSink) -> ConfiguredSink:
+    """Return a sink whose rule has only the conditions that a stored message can be tested for."""
+    terms = tuple(term for term in configured.rule.terms if term.key not in _NOT_STORED)
+    return replace(configured, rule=replace(configured.rule, terms=terms))
 
 
 def _drop_outdated_signatures(before: Sequence[Field], after: tuple[Field, ...]) -> tuple[Field, ...]:

@@ -18,6 +18,7 @@ from smtp_edge.features.builtin_sinks.dkim import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Message, Reject, Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
+from smtp_edge.sinks.engine.rules import parse_rule
 from tests.unit.smtp_edge.control.queue_orders import Nowhere, order
 from tests.unit.smtp_edge.core.dispatch.fakes import Bench, Ordered, message
 from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import verifies, write
@@ -85,11 +86,49 @@ async def test_mail_that_is_being_sent_is_skipped(tmp_path: Path) -> None:
         assert (done.changed, done.under_way, len(await list_waiting(bench))) == ((), 1, 1)
 
 
+@pytest.mark.parametrize("rule", ["listener=submission", "listener!=inbound", "ehlo=*.example.net"])
+async def test_mail_is_unchanged_if_its_session_decides_whether_a_sink_edits_it(tmp_path: Path, rule: str) -> None:
+    key = str(write(tmp_path, Ed25519PrivateKey.generate()))
+
+    def sign(domain: str) -> SinkChain:
+        signer = ConfiguredSink("signer", DKIM(domain, "new", key), parse_rule(rule, events=["data"]))
+        return SinkChain([signer, ConfiguredSink("router", bench.sink)])
+
+    async with Bench(tmp_path, Nowhere()) as bench:
+        await bench.acceptor.accept(message(body=BODY, sender=ROOT))
+        await order(bench, OrderAction.HOLD)
+        (old,) = await list_waiting(bench)
+        bench.configuration.sinks = sign("example.net")
+        with pytest.raises(QueueOrderError, match="unchanged: the rule of sink signer needs"):
+            await requeue(bench)
+        bench.configuration.sinks = sign("example.com")
+        assert (await requeue(bench)).changed == (old.key,)
+
+
+async def test_mail_is_unchanged_while_the_keeper_is_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(_store: object) -> None:
+        raise StoreError("the keeper is silent")
+
+    async with Bench(tmp_path, Nowhere()) as bench:
+        await bench.acceptor.accept(message(sender=ROOT))
+        await order(bench, OrderAction.HOLD)
+        (old,) = await list_waiting(bench)
+        monkeypatch.setattr(type(bench.store), "has_copies", True)
+        monkeypatch.setattr(type(bench.store), "confirm_changes", fail)
+        with pytest.raises(QueueOrderError, match="is unchanged"):
+            await requeue(bench)
+        assert [(claim.key, claim.delivery.wait.holds) for claim in await list_waiting(bench)] == [
+            (old.key, (BY_OPERATOR,))
+        ]
+
+
 async def test_mail_stays_held_while_an_heir_could_send_the_old_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(_store: object) -> None:
-        raise StoreError("the keeper is silent")
+        (claim,) = await list_waiting(bench)
+        if UNCONFIRMED in claim.delivery.wait.holds:
+            raise StoreError("the keeper has fallen silent")
 
     async with Bench(tmp_path, Nowhere()) as bench:
         await bench.acceptor.accept(message(sender=ROOT))
