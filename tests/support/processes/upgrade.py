@@ -9,7 +9,7 @@ from smtp_edge.tools.demo.cluster import Cluster
 from tests.closed_port import closed_port
 from tests.support.processes.one_relay import send, wait_kept
 from tests.support.processes.operator_commands import ask, edit, list_deliveries
-from tests.support.processes.releases import from_release, unpack_release
+from tests.support.processes.releases import RELEASES, from_release, unpack_release
 from tests.support.processes.scene import admin_calls, wait_members, wait_no_way, wait_until
 from tests.support.servers.keeper import Keeper
 
@@ -31,6 +31,8 @@ class Upgrade:
         self.commands = {relay.name: relay.server.command for relay in self.relays}
         for relay in self.relays:
             relay.server.command = from_release(self.old, relay.server.command)
+            if release == RELEASES[0]:  # it had no second copies
+                edit(relay, "copies = 1\n", "")
         self.cluster.start()
 
     def order(self, relay, *words):
