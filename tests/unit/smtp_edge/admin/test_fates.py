@@ -44,3 +44,28 @@ def test_a_recipient_at_a_silent_node_does_not_get_the_fate_of_another():
 
 def test_the_recipients_that_a_search_leaves_out_are_counted():
     assert judge([outcome("delivered", "ann")], total=30, recipients=["ann@example.net"]).omitted == 29
+
+
+def list_named_rows(*targets):
+    """Search for ann, whose delivery was replaced by one for `targets`, and return the status and name of each row."""
+    given = pb.MailRecord(node_name="a", origin="a/1", outcomes=[outcome("expanded", "ann", named_count=1)])
+    outcomes = [outcome("waiting", name, named_count=1) for name in targets]
+    message = merge_records([given])[0]
+    message.records.append(pb.MailRecord(node_name="a", origin="a/2", outcomes=outcomes))
+    named = list_fates(message, pb.MailFilter(recipients=["ann@example.net"])).named
+    return [(item.status, item.recipients[0].partition("@")[0]) for item in named]
+
+
+def test_a_recipient_that_only_goes_on_as_itself_is_not_called_expanded():
+    """That happens beside an alias, and in a requeue."""
+    assert list_named_rows("ann") == [("waiting", "ann")]
+
+
+@pytest.mark.parametrize("targets", [["bob"], ["ann", "bob"]])
+def test_an_alias_is_called_expanded_also_if_it_keeps_a_copy(targets):
+    assert list_named_rows(*targets) == [("expanded", "ann"), *(("waiting", name) for name in targets)]
+
+
+def test_an_expansion_is_not_delayed_by_what_followed_it():
+    outcomes = [outcome("expanded", "ann"), outcome("passed", "ann", cause="452 full", next_hop="b")]
+    assert judge(outcomes).outcomes[0].cause == ""
