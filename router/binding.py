@@ -52,6 +52,8 @@ class Binding:
     """While the sinks have not decided, and so there are no exits, a digest of the node's sinks and routes."""
     needs: tuple[str, ...] = ()
     """With `awaits`, those that have a say, as in `sink hours`. Any node that has them may decide."""
+    by_recipient: bool = False
+    """True if the exits only say where the recipients are, and so do not restrict a report about the message."""
 
     @property
     def hop_ids(self) -> tuple[str, ...]:

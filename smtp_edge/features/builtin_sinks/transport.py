@@ -115,7 +115,8 @@ class Transport(Sink):
         """Return the next hops that the tables name, or None to leave the choice to the routes."""
         recipient = delivery.recipients[0]
         entry = await self._find(recipient.address)
-        if not any(entry) and not delivery.stranger:  # a stranger may give any sender, and must not choose an account
+        by_recipient = any(entry)
+        if not by_recipient and not delivery.stranger:  # a stranger may give any sender, and must not choose an account
             entry = await self._find_sender(delivery.sender)
         if not any(entry):
             return None
@@ -132,7 +133,7 @@ class Transport(Sink):
             return None  # <postmaster> has no domain whose MX hosts could get the mail
         if not all(hops):
             return Unreachable(f"{':'.join(entry)} is not in `hosts` of the transport sink", retry_in_s=RETRY_S)
-        return Route(tuple(map(NextHop, hops)))
+        return Route(tuple(map(NextHop, hops)), by_recipient=by_recipient)
 
     async def _find(self, address: str) -> Entry:
         """Return the entry for a recipient, for its domain or a parent, or for `*`. It is empty if there is none."""

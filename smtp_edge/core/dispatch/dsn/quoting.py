@@ -52,7 +52,7 @@ def _keeps(way: ReportWay, restriction: Restriction) -> bool:
     if way.policy.combine(demanded) != way.policy.combine(ANY_WAY):
         return False
     binding = restriction.binding
-    if binding is None:
+    if binding is None or binding.by_recipient:
         return True
     if not way.hop_ids:
         return False

@@ -134,7 +134,10 @@ def _bind_to_named(
         return binding
     if any(hop_id.startswith(PEER) for hop_id in hop_ids):
         return _bind_to_route(context, waiting, avoided, inherited, None)
-    return context.routing.bind_to(hop_ids)
+    is_unrestricted = not (
+        avoided or waiting.providers or context.configuration.classifier.table.find_binding(class_id)
+    )
+    return replace(context.routing.bind_to(hop_ids), by_recipient=route.by_recipient and is_unrestricted)
 
 
 def _bind_to_providers(context: Context, waiting: WaitingDelivery) -> Binding | None:

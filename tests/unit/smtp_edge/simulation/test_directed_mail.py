@@ -196,3 +196,20 @@ def test_the_mail_of_all_domains_leaves_together_when_a_paused_host_accepts_agai
     end(mesh.run(40))
     assert mesh.run_until(lambda: mesh.delivered > 0, 90)
     assert mesh.run(1).delivered == 10
+
+
+@pytest.mark.parametrize(
+    ("settings", "by_recipient"),
+    [
+        ({"tables": "static:one:"}, True),
+        ({"sender_tables": "static:one:"}, False),
+    ],
+)
+def test_only_a_table_of_recipients_lets_a_bounce_quote_the_message(mesh, settings, by_recipient):
+    declare(mesh)
+    mesh.sink("transport", hosts={"one:": "first"}, **settings)
+    mesh.kill("first")
+    mesh.send("a", "ann@example.org", at=1)
+    mesh.run(3)
+    [claim] = mesh.relays["a"].unfinished()
+    assert claim.delivery.wait.binding.by_recipient is by_recipient

@@ -110,18 +110,22 @@ TRANSPORT = Transport(
 )
 
 
+def of_recipient(*hop_ids: str) -> Route:
+    return Route(tuple(map(NextHop, hop_ids)), by_recipient=True)
+
+
 @pytest.mark.parametrize(
     ("sender", "address", "answer"),
     [
-        ("", "ann+x@a.x", Route((NextHop("host:store"),))),
+        ("", "ann+x@a.x", of_recipient("host:store")),
         ("", "bob@a.x", None),
         ("sue@shop.x", "bob@a.x", Route((NextHop("host:store"),))),
-        ("sue@shop.x", "bob@deep.sub.a.x", Route((NextHop("mx:hub.x"),))),
-        ("", "bob@mx.x", Route((NextHop("mx:mx.x"),))),
-        ("", "bob@two.x", Route((NextHop("host:store"), NextHop("mx:hub.x")))),
+        ("sue@shop.x", "bob@deep.sub.a.x", of_recipient("mx:hub.x")),
+        ("", "bob@mx.x", of_recipient("mx:mx.x")),
+        ("", "bob@two.x", of_recipient("host:store", "mx:hub.x")),
         ("", "bob@gone.x", Unreachable("moved", for_good=True, status="5.1.6")),
         ("", "null@a.x", Unreachable("discarded by a transport table", for_good=True, status="2.0.0")),
-        ("", "bob@slow.x", Route((NextHop("mx:slow.x"),))),
+        ("", "bob@slow.x", of_recipient("mx:slow.x")),
         ("", "bob@later.x", Unreachable("wait", retry_in_s=RETRY_S)),
         ("", "bob@new.x", Unreachable("smtp:[new.x] is not in `hosts` of the transport sink", retry_in_s=RETRY_S)),
     ],
@@ -133,7 +137,7 @@ async def test_transport_tables_choose_the_hop(sender: str, address: str, answer
 @pytest.mark.parametrize("literal", ["[192.0.2.1]", "[ipv6:2001:db8::1]"])
 async def test_a_bare_smtp_transport_delivers_to_an_address_literal(literal: str) -> None:
     answer = await route(Transport(["static:smtp:"]), recipients=[f"ann@{literal}"])
-    assert answer == Route((NextHop(f"mx:{literal}"),))
+    assert answer == of_recipient(f"mx:{literal}")
 
 
 async def test_a_bare_smtp_transport_leaves_postmaster_to_the_routes() -> None:

@@ -29,6 +29,7 @@ def by_hosts(*names: str) -> ReportWay:
         ([UNRESTRICTED, Restriction(EU)], by_hosts("safe"), False),
         ([Restriction(EU)], ReportWay(EU), True),
         ([NAMED], UNKNOWN_WAY, False),
+        ([Restriction(binding=replace(NAMED.binding, by_recipient=True))], UNKNOWN_WAY, True),
         ([NAMED], by_hosts("store"), True),
         ([NAMED], by_hosts("store", "cheap"), False),
         ([AVOIDED], by_hosts("store"), True),
