@@ -309,6 +309,7 @@ async def run_peer(real: RealNode) -> AsyncIterator[None]:
         "gossip": {"listen": "127.0.0.1:0", "join": [real.node.addresses["gossip"]]},
         "mesh": {"listen": "127.0.0.1:0"},
         "admin": {"peers": "change"},
+        "queue": {"copies": 1},  # a passive copy would change the first node's state at any time
     }
     peer = Node(parse_section(Settings, sections), build_world(real.identities["peer"]))
     await peer.store.open()
