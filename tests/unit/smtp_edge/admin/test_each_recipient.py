@@ -367,3 +367,13 @@ async def test_an_alias_changes_nothing_if_an_earlier_release_has_not_recorded_i
     wanted = pb.MailFilter(recipients=[SUPPORT])
     (found,) = (await asyncio.to_thread(find_mail, scene, wanted)).messages
     assert [outcome.status for outcome in list_fates(found, wanted).named] == ["expanded"]
+
+
+async def test_a_plan_names_the_target_of_several_messages_once(open_scene) -> None:
+    scene = await open_scene()
+    table = {SALES: ["grey-1@o.test"], SUPPORT: ["grey-1@o.test"]}
+    for _ in range(2):
+        await scene.send([Recipient(SALES), Recipient(SUPPORT)], table)
+    request = pb.ChangeQueueRequest(action="remove", selection=pb.Selection(recipients=[SUPPORT]), dry_run=True)
+    plan = await Calls(scene.owner.node).answer("ChangeQueue", request, lambda: "ann")
+    assert (plan.changed, plan.targets, plan.shared_count) == (2, ["grey-1@o.test"], 1)
