@@ -339,6 +339,7 @@ def server() -> Iterator[PostgreSQL]:
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60 if FULL else 3))
 async def test_every_reader_agrees_with_the_provider(open_scene, seed: int) -> None:
     await play(await open_scene(), random.Random(seed))
