@@ -1387,7 +1387,7 @@ class Cause(enum.StrEnum):
         topic=Topic.COPIES,
         level=WARNING,
         title="mail from old copies is held",
-        step=_SEE_HELD,
+        step=f"{_SEE_HELD}\nTo send it, perhaps a second time: smtpmesh queue release --hold 'old copy'",
         text="""
             Mail was taken over from copies that may be out of date, or the node that had taken it over was lost. It is
             held, because it may have been sent or removed. Treat it like [restored mail](#restored-mail).

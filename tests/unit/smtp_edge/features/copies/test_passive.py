@@ -1,5 +1,6 @@
 """Where no majority could take over, a near node keeps passive copies: they save the mail, and hold nobody up."""
 
+import shlex
 from contextlib import closing
 from dataclasses import replace
 from sqlite3 import connect
@@ -8,11 +9,14 @@ import pytest
 
 from gossip.linkstate import NodeId
 from gossip.transport.local_member import Gossip
+from smtp_edge.base.monitoring.causes import Cause, find_step
 from smtp_edge.config.settings import QueueSettings
+from smtp_edge.core.queue.wait import Holder
 from smtp_edge.features.copies.kept_queue import KeptQueue
 from smtp_edge.features.copies.layout import is_near
 from smtp_edge.features.copies.states import KeeperPenalty, explain_keeper
 from smtp_edge.simulation import HostReply, Mesh
+from smtp_edge.simulation.gossip.network import Network
 from smtpmesh.copies.v1 import copies_pb2 as pb
 
 DEFAULTS = QueueSettings(retry_first_s=3, retry_max_s=3)
@@ -116,6 +120,22 @@ def test_the_copies_are_passive_only_while_the_third_machine_is_gone(mesh):
     mesh.destroy("a")
     mesh.answer("out")
     assert (mesh.run(20).delivered, mesh.held, mesh.doubled) == (5, 0, 0)
+
+
+@pytest.mark.slow
+def test_a_near_keeper_that_returns_busy_stays_the_keeper(mesh, monkeypatch):
+    start(mesh)
+    mesh.kill("b")
+    monkeypatch.setattr(Network, "delay_s", lambda *_: 0.02)
+    mesh.restart("b", at=mesh.now + 8)
+    mesh.run(45)
+    mesh.destroy("a")
+    assert (mesh.run(1).in_copies, mesh.lost) == (5, 0)
+
+
+def test_health_says_how_to_release_old_copies_and_no_other_mail():
+    command = shlex.split(find_step(Cause.OLD_COPIES, "b").rpartition(": ")[2])
+    assert command == ["smtpmesh", "queue", "release", "--hold", Holder.OLD_COPY]
 
 
 @pytest.mark.slow
