@@ -308,6 +308,7 @@ async def run_peer(real: RealNode) -> AsyncIterator[None]:
         "node": {"name": "peer", "hostname": "peer.test", "data_dir": str(real.folder / "peer")},
         "gossip": {"listen": "127.0.0.1:0", "join": [real.node.addresses["gossip"]]},
         "mesh": {"listen": "127.0.0.1:0"},
+        "listener": [{"listen": "127.0.0.1:0"}],
         "admin": {"peers": "change"},
         "queue": {"copies": 1},  # a passive copy would change the first node's state at any time
     }
