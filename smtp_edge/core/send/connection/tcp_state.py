@@ -8,7 +8,6 @@ import math
 import socket
 import struct
 from typing import Any
-lazy import ctypes
 
 from router.value import value
 
@@ -16,9 +15,9 @@ _TCP_INFO = struct.Struct("2xB21xI92xQ16xII")
 """tcpi_retransmits, tcpi_unacked, tcpi_bytes_acked, tcpi_notsent_bytes and tcpi_min_rtt."""
 UNSENT_MIN_BYTES = 1500
 """More unsent bytes than this include the end of what was written, even if a last probe sends one more packet."""
-_SO_ATTACH_FILTER = 26
-_DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
-"""The BPF instruction `ret #0`, with which a socket drops all incoming packets (socket(7))."""
+_MIN_TTL_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 21), socket.AF_INET6: (socket.IPPROTO_IPV6, 73)}
+"""Linux's IP_MINTTL and IPV6_MINHOPCOUNT, with which a socket drops packets below a time to live (RFC 5082)."""
+_TTL_MAX = 255
 
 
 @value
@@ -62,11 +61,13 @@ def hold_back_end(connected: Any) -> bool:
 
     The socket first stops receiving, so that no acknowledgement can release them after the look at its state. Its
     closing then resets the connection, since the kernel would otherwise go on sending.
+
+    A socket filter would need privileges, so the socket demands the highest time to live instead. Only a neighbour on
+    the same link can meet that, and only if it sends with 255.
     """
-    instructions = ctypes.create_string_buffer(_DROP_ALL)
     try:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        connected.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(instructions)))
+        connected.setsockopt(*_MIN_TTL_OPTIONS[connected.family], _TTL_MAX)
     except OSError:
         return False
     return read_tcp_state(connected).is_end_held_up
