@@ -181,7 +181,7 @@ async def test_recipients_that_share_a_selected_delivery_stay(tmp_path: Path, se
         await bench.store.put(build_new(addresses=("a@x.test", "b@x.test", "c@y.test")), claim=False)
         counted = await order(bench, OrderAction.REMOVE, selection, dry_run=True)
         assert (counted.planned[0][1], counted.other_recipients) == (["a@x.test", "b@x.test"], 1)
-        assert await order(bench, OrderAction.REMOVE, selection) == replace(counted, planned=())
+        assert await order(bench, OrderAction.REMOVE, selection) == replace(counted, planned=(), targets=(), shared=())
         (left,) = await bench.store.list()
         assert [recipient.address for recipient in left.delivery.recipients] == ["c@y.test"]
 
