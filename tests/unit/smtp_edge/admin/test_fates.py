@@ -66,6 +66,17 @@ def test_an_alias_is_called_expanded_also_if_it_keeps_a_copy(targets):
     assert list_named_rows(*targets) == [("expanded", "ann"), *(("waiting", name) for name in targets)]
 
 
+def test_the_list_of_all_recipients_calls_only_the_alias_expanded():
+    both = pb.MailOutcome(status="expanded", recipients=["ann@example.net", "sales@example.net"], recipient_count=2)
+    shown = judge([both, outcome("delivered", "ann"), outcome("waiting", "bob")]).outcomes
+    assert [(item.status, item.recipient_count, *item.recipients) for item in shown] == [
+        ("expanded", 1, "sales@example.net"),
+        ("delivered", 1, "ann@example.net"),
+        ("waiting", 1, "bob@example.net"),
+    ]
+
+
 def test_an_expansion_is_not_delayed_by_what_followed_it():
-    outcomes = [outcome("expanded", "ann"), outcome("passed", "ann", cause="452 full", next_hop="b")]
+    both = pb.MailOutcome(status="expanded", recipients=["ann@example.net", "sales@example.net"], recipient_count=2)
+    outcomes = [both, outcome("passed", "ann", cause="452 full", next_hop="b")]
     assert judge(outcomes).outcomes[0].cause == ""
