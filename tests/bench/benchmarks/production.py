@@ -165,6 +165,10 @@ class Case:
         """Whether mail gets a DKIM signature."""
         return DKIM in self.sections or DKIM_UNCONVERTED in self.sections
 
+    def choose_release(self, release: str | None) -> str | None:
+        """Return the commit to run beside this checkout, or None if it is 0.14.0 and the case needs `batch_max`."""
+        return None if release == RELEASES[-1] and BATCHES in self.sections else release
+
     @property
     def rival(self) -> Case:
         """The case that Postfix runs for comparison."""
@@ -327,7 +331,8 @@ def play_round(
     for name, case in cases.items():
         if case.rival not in rivals:
             rivals[case.rival] = measure(build_postfix(case, place), case.rival, count, place, endpoint)
-        nodes = own.list_versions(partial(build_node, case, place), arguments.workers, arguments.release)
+        release = case.choose_release(arguments.release)
+        nodes = own.list_versions(partial(build_node, case, place), arguments.workers, release)
         results[name] = {node.name: measure(node, case, count, place, endpoint) for node in nodes}
         results[name]["Postfix"] = rivals[case.rival]
     return results
@@ -359,7 +364,7 @@ def count_instructions(cases: dict[str, Case], release: str | None, place: Groun
         case = replace(timed, sessions=1, small_mail=False)  # with more, the sizes of batches would vary
         count = max(1, COUNTED // case.divisor)
         (place.memory / "message").write_text(case.build(case.mix.size_bytes), encoding="utf-8")
-        for node in own.list_versions(partial(build_node, case, place), [1], release):
+        for node in own.list_versions(partial(build_node, case, place), [1], case.choose_release(release)):
             endpoint.ids.clear()
             relay = Relay(callgrind.trace(node), place.disk / "relay", tls=case.mix.tls, start_s=callgrind.START_S)
             with load.sink(SINK_PORT, place.memory) as sink, relay:
