@@ -251,6 +251,15 @@ async def test_only_a_running_member_gets_a_tunnel_and_only_to_a_member(tmp_path
 
 
 @pytest.mark.slow
+async def test_a_member_whose_certificate_is_revoked_gets_no_tunnel(tmp_path, authority):
+    async with open_chain(tmp_path, authority) as (first, middle, last):
+        assert await ask_who(first, last) == b"n0"
+        middle.identity.apply_revocation(authority.revoke(first.identity.node_id, at=datetime.now(UTC), reason="lost"))
+        code, _ = await find_refusal(first.identity, middle, last.identity.node_id)
+        assert code == "UNAUTHENTICATED"
+
+
+@pytest.mark.slow
 async def test_a_member_cannot_lead_a_tunnel_to_another_server_by_advertising_its_address(tmp_path, authority):
     async with (
         open_chain(tmp_path, authority) as nodes,

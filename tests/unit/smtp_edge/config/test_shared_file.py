@@ -76,6 +76,13 @@ def test_closed_links_are_named_in_the_node_s_own_file(tmp_path: Path) -> None:
         load(tmp_path, own='[mesh]\nno_direct_link = ["gw1:7946"]\n')
 
 
+def test_only_the_node_s_own_file_lets_it_forward_calls(tmp_path: Path) -> None:
+    keys = "[mesh]\nforward_calls = true\n"
+    assert load(tmp_path, own=keys).mesh.forward_calls
+    with pytest.raises(ConfigurationError, match="belongs to one node"):
+        load(tmp_path, shared=keys)
+
+
 def test_sink_of_the_node_changes_a_shared_one_only_by_name(tmp_path: Path) -> None:
     shared = '[[sink]]\nuse = "ratelimit"\nwith = { messages = 1, per_s = 2 }\n'
     own = '[[sink]]\nuse = "ratelimit"\n[[sink]]\nname = "ratelimit"\nwith = { messages = 3 }\n'

@@ -64,6 +64,17 @@ def test_a_swallowing_host_gets_only_canaries_until_they_arrive_again(mesh, layo
     assert (mesh.lost, mesh.bounced) == (0, 0)
 
 
+def test_without_canaries_a_swallowing_host_keeps_its_mail_unnoticed(mesh):
+    mesh.host("a")
+    mesh.host("b", cost=10)
+    mesh.relay("r1", ["a", "b"])
+    mesh.load("r1", 1, even=True)
+    mesh.swallow("a")
+    mesh.run(3 * NOTICED_S)
+    assert mesh.swallowed == mesh.accepted > 50
+    assert mesh.health(notes=True) == []
+
+
 def test_the_cluster_sends_one_canary_for_each_host_also_with_workers_and_to_a_backup(mesh):
     build(mesh, {"r1": ["a", "b"], "r2": ["a", "b"]}, workers=4, backup=True)
     mesh.run(36)

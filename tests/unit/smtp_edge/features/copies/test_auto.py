@@ -18,9 +18,9 @@ def close_meshes():
         MESHES.pop().close()
 
 
-def build(names, workers=(), closed=(), copies="auto"):
+def build(names, workers=(), closed=(), copies="auto", **settings):
     """Return a running mesh whose only host defers all mail."""
-    mesh = Mesh(queue=replace(QUEUE, copies=copies, retry_first_s=3, retry_max_s=3), sample_s=0)
+    mesh = Mesh(queue=replace(QUEUE, copies=copies, retry_first_s=3, retry_max_s=3, **settings), sample_s=0)
     MESHES.append(mesh)
     mesh.host("out")
     for name in names:
@@ -126,3 +126,30 @@ def test_copies_end_after_a_node_has_left_but_not_during_its_maintenance(leaves,
     mesh.run(UNFIT_S + 5)
     assert (list_states(mesh), list_warnings(mesh)) == ({"a": state, "b": state}, [])
     assert bool(mesh.relays["a"].node.copies.feed.record.keepers) is not leaves
+
+
+def test_workers_keep_no_copies_for_each_other_although_there_is_no_other_machine():
+    mesh = build("a", {"a": 3}, copies=2)
+    send(mesh, "a")
+    statuses = [relay.node.copies.status() for relay in mesh.relays.values()]
+    assert [(it.keeper, it.passive_keeper, it.owners) for it in statuses] == [("", "", ())] * 3
+    assert mesh.accepted == 5
+
+
+def test_a_pair_that_defers_mail_without_a_copy_has_real_copies_and_accepts_none_alone():
+    mesh = build("ab", copies_missing="defer")
+    send(mesh, "a")
+    assert (list_states(mesh), mesh.accepted) == ({"a": "copied", "b": "copied"}, 5)
+    mesh.kill("b")
+    mesh.run(15)
+    send(mesh, "a")
+    assert mesh.run(12).accepted == 5
+
+
+def test_a_distant_node_has_no_vote_if_its_calls_are_not_forwarded():
+    mesh = build("abcd", closed=["ac", "ad", "bd"], copies=2)
+    send(mesh, "a")
+    mesh.destroy("a")
+    assert (deliver(mesh, 20), mesh.in_copies) == (0, 5)
+    problems = [it.text for it in mesh.relays["b"].node.problems.current()]
+    assert any("gossip reaches d, but calls fail" in text for text in problems), problems

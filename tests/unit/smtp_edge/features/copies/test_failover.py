@@ -300,6 +300,28 @@ def test_an_owner_that_was_away_waits_for_its_dead_heir_even_with_alone(build, o
     assert site.deliver() == [1]
 
 
+def test_with_alone_both_relays_deliver_the_mail_if_their_link_fails(build) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    site.mesh.partition(["a"], ["b"])
+    site.mesh.run(20)
+    assert site.deliver() == [2]
+
+
+@pytest.mark.parametrize("end", ["kill", "stop"])
+def test_with_alone_a_relay_that_starts_by_itself_sends_only_new_mail(build, end) -> None:
+    site = build("ab", copies_takeover="alone")
+    site.send()
+    older = site.mesh.accepted
+    getattr(site.mesh, end)("b")
+    site.mesh.run(4)
+    site.mesh.restart("a")
+    site.mesh.run(20)
+    site.mesh.load("a", 10, since=site.mesh.now, until=site.mesh.now + 0.55, even=True)
+    assert site.deliver() == [0, 1]
+    assert len(site.waiting("a")) == older
+
+
 def test_mail_that_waits_for_an_absent_keeper_is_shown_as_blocked(build) -> None:
     site = build("ab")
     site.send()

@@ -84,6 +84,19 @@ def test_an_owner_with_an_empty_disk_finds_its_mail_held_at_the_keeper(mesh):
 
 
 @pytest.mark.slow
+def test_an_owner_from_an_older_backup_finds_its_later_mail_held_at_the_keeper(mesh):
+    start(mesh, count=0)
+    backup = mesh.relays["a"].disk.back_up()
+    send(mesh, 5)
+    mesh.kill("a")
+    mesh.relays["a"].disk.replace(backup)
+    mesh.answer("out")
+    mesh.restart("a")
+    mesh.run(15)
+    assert (mesh.held, mesh.delivered, mesh.lost) == (5, 0, 0)
+
+
+@pytest.mark.slow
 def test_a_forgotten_owner_that_returns_leaves_the_mail_to_its_keeper(mesh):
     start(mesh)
     mesh.kill("a")

@@ -135,6 +135,15 @@ async def test_a_read_only_console_refuses_every_order(browser: ClientSession, s
     assert not served.view.overrides.draining
 
 
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_the_console_shows_content_unless_it_is_read_only(
+    browser: ClientSession, served: Served, read_only: bool
+) -> None:
+    await read_page(browser)
+    async with browser.get("content", params={"node": "relay-a", "id": "none"}) as answer:
+        assert ("without --read-only" if read_only else "is not in the queue") in await answer.text()
+
+
 async def test_only_the_files_of_the_front_end_are_served(browser: ClientSession) -> None:
     for path, status in (("views/queue.js", 200), ("views", 404), ("..%2Fserver.py", 404)):
         async with browser.get(path) as answer:
