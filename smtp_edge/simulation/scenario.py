@@ -168,6 +168,10 @@ class WaySection(Section):
     latency_s: Seconds = 0.002
     loss: Share = 0.0
     lost_replies: Share = 0.0
+    buffer_s: Seconds = 0.0
+    """The time that the line needs to empty its buffer, in which all packets wait while the line is full."""
+    forget_idle_s: Annotated[float, Meta(gt=0)] = math.inf
+    """A firewall forgets connections that are idle for longer."""
 
 
 class UplinkSection(Section):
@@ -177,6 +181,8 @@ class UplinkSection(Section):
     bandwidth_mbps: Rate
     to: tuple[Name, ...] = ()
     """The next hops that lie behind the line. Without this key, these are all hosts and all other relays."""
+    buffer_s: Seconds = 0.0
+    forget_idle_s: Annotated[float, Meta(gt=0)] = math.inf
 
 
 class LoadSection(Section):
@@ -216,6 +222,8 @@ class MeshFile(Section):
     copies: Literal[1, 2, "auto"] = 1
     copies_takeover: Literal["majority", "alone"] = "majority"
     """The setting `queue.copies_takeover` of node.toml, for all simulated relays."""
+    socket_buffer_bytes: Annotated[int, Meta(ge=0)] = 0
+    """A relay writes the final dot when so much of the message has yet to pass its lines."""
     host: tuple[HostSection, ...] = ()
     mx: tuple[MxSection, ...] = ()
     relay: tuple[RelaySection, ...] = ()
@@ -241,6 +249,7 @@ class EventSection(Section):
         "stop",
         "freeze",
         "degrade",
+        "change_line",
         "hang",
         "hang_disk",
         "recover",
@@ -261,13 +270,17 @@ class EventSection(Section):
     what: str = ""
     """The name of the relay or host that the event affects. For `block` and `unblock`, the relay that sends."""
     to: str = ""
-    """The name of the next hop, for the events `block`, `unblock` and `pin`, and for `degrade` of a link."""
+    """The name of the next hop, for the events `block`, `unblock` and `pin`, and for `degrade` and `change_line`."""
     class_id: str = "default"
     """For the event `pin`, the name of the route whose mail is pinned."""
     for_s: Annotated[float, Meta(gt=0)] | None = None
     """How long a pin or a freeze lasts (by default an hour), or a hang (by default until `recover`)."""
     speed: Share = 0.2
     error_rate: Share = 0.5
+    bandwidth_mbps: Rate | None = None
+    """For the event `change_line`, the new bandwidth. The next two keys are further arguments of `Mesh.change_line`."""
+    other_uploads: Annotated[int, Meta(ge=0)] | None = None
+    other_downloads: Annotated[int, Meta(ge=0)] | None = None
     share: Share = 1.0
     """For the events `hang`, `swallow` and `deliver_late`, the part of the host's mail that is affected."""
     delay_s: Seconds | None = None
@@ -343,6 +356,7 @@ def build(
     """Return a mesh that is ready to run. Raises MeshError if its names do not fit together."""
     if topology.copies != 1:
         arguments = {"copies": topology.copies, "copies_takeover": topology.copies_takeover, **arguments}
+    arguments = {"socket_buffer_bytes": topology.socket_buffer_bytes, **arguments}
     mesh = Mesh(seed=topology.seed if seed is None else seed, **arguments)
     try:
         declare(mesh, topology)
@@ -450,6 +464,9 @@ def _plan_plain(mesh: Mesh, event: EventSection) -> None:
             mesh.block(event.what, event.to, at=event.at)
         case "unblock":
             mesh.unblock(event.what, event.to, at=event.at)
+        case "change_line":
+            keys = {key: getattr(event, key) for key in ("to", "bandwidth_mbps", "other_uploads", "other_downloads")}
+            mesh.change_line(event.what, at=event.at, **keys)
         case "pin":
             mesh.pin(event.what, event.class_id, event.to, for_s=event.for_s or HOUR_S, at=event.at)
         case _:

@@ -1,5 +1,6 @@
 """Holds the relays, smart hosts and links that a test has declared for a simulation, and checks their names."""
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -72,6 +73,7 @@ class Topology:
         peers.
         """
         self._links: dict[tuple[str, str], ModelledLink] = {}
+        self._uplinks: dict[str, list[Line]] = {}
         self._names: dict[str, str] = {}
         """The name for each hop id."""
 
@@ -188,6 +190,37 @@ class Topology:
         for link in links:
             if line not in link.uplinks:  # workers share their machine's links
                 link.uplinks += (line,)
+        for here in relays:
+            self._uplinks.setdefault(here, []).append(line)
+
+    def spread_lines(self) -> None:
+        """Let the buffers and firewalls of all lines affect their links, in both directions."""
+        for (here, there), link in list(self._links.items()):
+            for line in link.lines:
+                if line.buffer is not None or line.forget_idle_s < math.inf:
+                    link.note_line(line)
+                    self.link(there, here).note_line(line, is_opposite=True)
+
+    def list_wide_links(self) -> Iterator[tuple[str, str, ModelledLink]]:
+        """Yield the links between relays that have a buffer or a firewall that forgets, each after its ends."""
+        for (here, there), link in self._links.items():
+            if link.is_wide and here not in self.hosts and there not in self.hosts:
+                yield here, there, link
+
+    def find_line(self, relay: str, to: str) -> Line:
+        """Return the line with a bandwidth from a relay to a next hop, or else its uplink. Raises MeshError."""
+        lines = self._uplinks.get(self.check_relay(relay), [])
+        if to:
+            self.check_link(relay, to)
+            link = self.link(relay, to)
+            lines = [link.line] if link.line.bandwidth_mbps < math.inf else list(link.uplinks)
+        where = f"from {relay} to {to}" if to else f"from {relay}"
+        if len(lines) > 1:
+            raise MeshError(f"there are {len(lines)} uplinks {where}: name with `to` a next hop that only one leads to")
+        if not lines:
+            hint = "give its `way` a bandwidth_mbps" if to else "name a next hop with `to`"
+            raise MeshError(f"there is no uplink {where}: declare one, or {hint}")
+        return lines[0]
 
     def list_hops(self) -> list[str]:
         """Return the names of all hosts and machines."""

@@ -3,12 +3,15 @@ both.
 
 Gossip sessions are TCP streams, so packet loss appears as delay. A lost segment is sent again after a timeout that
 doubles each time (RFC 6298, with Linux's minimum of 200 ms), and later data waits behind it. Data that is sent while
-the network is cut arrives after the cut has ended.
+the network is cut arrives after the cut has ended. On a link with a buffer or a firewall, gossip fares as mail does.
 """
 
+import math
 import random
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import product
+from typing import Protocol
 
 from gossip.linkstate import NodeId
 
@@ -16,6 +19,29 @@ RTO_S = 0.2
 """The time after which a lost segment is first sent again."""
 RTO_MAX_S = 8.0
 """The longest time between two retransmissions."""
+
+
+class WideLink(Protocol):
+    """A link from one node to another that has a buffer or a firewall. `ModelledLink` has the details."""
+
+    forget_idle_s: float
+
+    @property
+    def outward_s(self) -> float: ...
+
+
+@dataclass(slots=True)
+class FirewallEntry:
+    """What a firewall knows of one connection."""
+
+    used_at: float
+    is_forgotten: bool = False
+
+    def let_pass(self, now: float, forget_idle_s: float) -> bool:
+        """Record a packet, and return False if the firewall drops it."""
+        self.is_forgotten = self.is_forgotten or now - self.used_at > forget_idle_s
+        self.used_at = now
+        return not self.is_forgotten
 
 
 class Network:
@@ -28,9 +54,17 @@ class Network:
         self._salt = rng.getrandbits(32)
         self._cut: dict[tuple[NodeId, NodeId], int] = {}
         self._closed: set[tuple[NodeId, NodeId]] = set()
+        self.wide_links: dict[tuple[NodeId, NodeId], WideLink] = {}
+
+    def find_forget_idle_s(self, here: NodeId, there: NodeId) -> float:
+        """Return for how long a connection between two nodes may be idle."""
+        link = self.wide_links.get((here, there))
+        return math.inf if link is None else link.forget_idle_s
 
     def delay_s(self, here: NodeId, there: NodeId) -> float:
-        """Return the one-way delay between two nodes, which is the same in both directions."""
+        """Return the present one-way delay between two nodes."""
+        if self.wide_links and (link := self.wide_links.get((here, there))):
+            return link.outward_s
         low, high = self._bounds
         if low == high:
             return low

@@ -26,7 +26,7 @@ from gossip.wire.frames import Aged, Announce, Chunk, Digest, Frame, Graft, Hell
 from gossip.wire.sharding import shard_links
 from smtp_edge.simulation.gossip.cheap_identity import certificate_of, member_of, node_id_of, sign_as
 from smtp_edge.simulation.gossip.layered_mapping import Layered
-from smtp_edge.simulation.gossip.network import Network
+from smtp_edge.simulation.gossip.network import FirewallEntry, Network
 
 WALL = 1_780_000_000
 """The Unix time on the nodes' clocks when a simulation begins."""
@@ -63,6 +63,7 @@ class Stream:
     """The frames that wait for the end of a cut, each with its receiver. None stands for the closing of the stream."""
     unread: dict[NodeId, deque[Frame | None]] = field(default_factory=dict)
     """For each node that reads slowly, the frames that have arrived and that it has not read yet."""
+    firewall: FirewallEntry = field(default_factory=lambda: FirewallEntry(BEGIN_S))
 
     def peer(self, node: NodeId) -> NodeId:
         """Return the other end of the session."""
@@ -484,8 +485,11 @@ class GossipWorld:
 
     def _send(self, stream: Stream, here: NodeId, there: NodeId, frame: Frame | None, *, extra_s: float = 0.0) -> None:
         """Put a frame on its way from `here` to `there`. None closes the stream. A cut holds the frame back."""
-        if self.network.blocked(here, there) or stream.stuck:
+        network = self.network
+        if network.blocked(here, there) or stream.stuck:
             stream.stuck.append((there, frame))
+            return
+        if network.wide_links and not stream.firewall.let_pass(self.now, network.find_forget_idle_s(here, there)):
             return
         if self.by_id[there].reads_every_s or stream.unread.get(there):
             self._queue_unread(stream, here, there, frame)
@@ -557,11 +561,13 @@ class GossipWorld:
 
     def _dial(self, node: SimulatedNode, peer: NodeId) -> None:
         """Begin to connect a node to a peer, and schedule the outcome: a timeout, a refusal, or the handshakes' end."""
-        trip_s = 2 * self.network.delay_s(node.node_id, peer)
+        trip_s = self.network.delay_s(node.node_id, peer) + self.network.delay_s(peer, node.node_id)
+        is_wide = (node.node_id, peer) in self.network.wide_links
+        is_too_slow = is_wide and 2.5 * trip_s > self.settings.dial_timeout_s
         node.bytes_sent += 60
         other = self.by_id.get(peer)
         mute = other is None or other.vanished or self.network.blocked(node.node_id, peer)
-        if mute or self.network.blocked(peer, node.node_id):
+        if mute or is_too_slow or self.network.blocked(peer, node.node_id):
             self._push(self.now + self.settings.dial_timeout_s, self._dial_failed, node, node.incarnation, peer, False)
         elif other is not None and not other.alive:
             self._push(self.now + trip_s, self._dial_failed, node, node.incarnation, peer, True)
@@ -617,7 +623,7 @@ class GossipWorld:
         if other.machine.is_excluded(here, self.now) or node.machine.is_excluded(peer, self.now):
             self._dial_failed(node, node.incarnation, peer, False)
             return
-        stream = Stream(here, peer, here, {here, peer})
+        stream = Stream(here, peer, here, {here, peer}, firewall=FirewallEntry(self.now))
         for end in (other, node):
             old = end.streams.get(stream.peer(end.node_id))
             if old is not None:

@@ -3,6 +3,7 @@
 `Channel` and `Listener` have the methods of gRPC's channel and server that the generated stubs and services use. A
 connection behaves like TCP: each direction keeps its order, and data that is sent while the network is cut arrives
 after the cut has ended. When a process ends, its connections are reset, unless its machine has lost power.
+A channel that has been without a call for long dials again, so that it does not depend on a firewall's memory.
 """
 
 import asyncio
@@ -18,14 +19,17 @@ from typing import Any, NamedTuple, NoReturn, Protocol, cast
 import grpc
 
 from gossip.linkstate import LinkState, NodeId
+from gossip.transport.client import IDLE_S
 from smtp_edge.config.workers import Worker
-from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, Network
+from smtp_edge.simulation.gossip.network import RTO_MAX_S, RTO_S, FirewallEntry, Network
 from smtp_edge.simulation.machine.disk import Disk
 from smtp_edge.simulation.machine.process import Process
 from smtp_edge.simulation.traffic import Passage, Traffic, Upload
 
 RECONNECT_S = 1.0
 """The pause after which gRPC connects again when a connection was refused."""
+REDIAL_S = 2 * IDLE_S
+"""The longest time for which gRPC keeps a connection without a call."""
 RETRANSMISSIONS_MAX = 120
 """How often a simulated packet is retransmitted before it is dropped. This takes about 15 minutes, as on Linux."""
 
@@ -88,7 +92,10 @@ class _Packet(NamedTuple):
 class _Wire:
     """One direction of a connection. It carries callbacks, which are called when they arrive."""
 
-    def __init__(self, process: Process, network: Network, here: Machine, there: Machine) -> None:
+    def __init__(
+        self, process: Process, network: Network, here: Machine, there: Machine, firewall: FirewallEntry
+    ) -> None:
+        self._firewall = firewall
         self._world = process.world
         self._network = network
         self._here = here
@@ -117,7 +124,11 @@ class _Wire:
             self._here.traffic.start(self._unsent[0])
 
     def _launch(self, arrive: Callable[[], None]) -> None:
-        at = self._world.time() + self._network.flight_s(self._here.node_id, self._there.node_id)
+        ends = self._here.node_id, self._there.node_id
+        now = self._world.time()
+        if self._network.wide_links and not self._firewall.let_pass(now, self._network.find_forget_idle_s(*ends)):
+            return
+        at = now + self._network.flight_s(*ends)
         self._packets.append(_Packet(at, arrive))
         if not self._busy:
             self._busy = True
@@ -149,7 +160,8 @@ class _Wire:
 class _Call:
     """One call, with a stream of messages in each direction. A unary call has one message in each."""
 
-    def __init__(self, channel: Channel, listener: Listener | None, method: str) -> None:
+    def __init__(self, channel: Channel, listener: Listener | None, method: str, *, is_stream: bool = False) -> None:
+        self.is_stream = is_stream
         self._channel = channel
         self._listener = listener
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
@@ -159,6 +171,7 @@ class _Call:
         if listener is None:
             self.fail(_build_error("connection refused"))
         else:
+            channel.redial_if_idle()
             channel.calls[self] = None
             channel.out.send(partial(self._begin, listener, method))
 
@@ -237,8 +250,9 @@ class Channel:
         self._process = cast(Process, asyncio.get_running_loop())
         self.here = here
         self._there = there
-        self.out = _Wire(self._process, network, here, there)
-        self.back = _Wire(self._process, network, there, here)
+        self._firewall = FirewallEntry(self._process.time())
+        self.out = _Wire(self._process, network, here, there, self._firewall)
+        self.back = _Wire(self._process, network, there, here, self._firewall)
         self.calls: dict[_Call, None] = {}
         self._listener: Listener | None = None
         self._process.on_end[self._end_client] = None
@@ -255,6 +269,7 @@ class Channel:
         if self._listener is not None:
             return self._listener
         answered = asyncio.Event()
+        self._dial()
 
         def accept() -> None:
             if (listener := self._there.listener) is None or self not in self.here.channels:
@@ -272,12 +287,22 @@ class Channel:
         await answered.wait()
         return self._listener
 
+    def redial_if_idle(self) -> None:
+        """Replace the connection if gRPC would have dropped it. The handshakes take no time."""
+        is_idle = self._process.time() - self._firewall.used_at >= REDIAL_S
+        if is_idle and not any(call.is_stream for call in self.calls):
+            self._dial()
+
+    def _dial(self) -> None:
+        self._firewall.used_at = self._process.time()
+        self._firewall.is_forgotten = False
+
     async def channel_ready(self) -> None:
         while await self.connect() is None:  # noqa: ASYNC110  (as gRPC does)
             await asyncio.sleep(RECONNECT_S)
 
     def stream_stream(self, method: str, **_: object) -> Callable[[], _Call]:
-        return lambda: _Call(self, self._listener, method)
+        return lambda: _Call(self, self._listener, method, is_stream=True)
 
     def unary_unary(self, method: str, **_: object) -> Callable[..., Awaitable[Any]]:
         async def ask(request: object, timeout: float | None = None) -> Any:

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import permutations
+from itertools import permutations, product
 from typing import Literal, NamedTuple, Self
 
 from msgspec.structs import replace
@@ -40,7 +40,7 @@ from smtp_edge.simulation.smtp.late_bounces import LateBounces, Post
 from smtp_edge.simulation.smtp.message import build_data, build_message, is_report, read_name, reports_failure
 from smtp_edge.simulation.smtp.onward import Accept, Onward
 from smtp_edge.simulation.topology import MeshError, check_number
-from smtp_edge.simulation.traffic import Line, Traffic
+from smtp_edge.simulation.traffic import Buffer, Line, Traffic
 from smtp_edge.simulation.world import Environment, Strategy
 
 WARM_UP_S = 3.0
@@ -92,6 +92,7 @@ class RunningMesh(MeshDeclarations):
         copies_takeover: Literal["majority", "alone"] | None = None,
         delivery_events: bool = False,
         bandwidth_mbps: float = math.inf,
+        socket_buffer_bytes: int = 0,
     ) -> None:
         """Create an empty mesh.
 
@@ -101,8 +102,10 @@ class RunningMesh(MeshDeclarations):
         `sample_s` is the time between two `samples`; 0 takes none. With `logs`, relays log as structlog is configured.
         `commit_s` is the time that a relay's disk needs for a commit. With `delivery_events`, relays have `[events]`.
         `bandwidth_mbps` is the megabits a second with which one relay can send second copies to another. For lines
-        that carry mail too, see `way` and `uplink`.
+        that carry mail too, see `way` and `uplink`. With `socket_buffer_bytes`, a relay writes the final dot when so
+        much of the message has yet to pass its lines, and a cut may then leave the message in doubt.
         """
+        check_number(socket_buffer_bytes, "socket_buffer_bytes")
         if not bandwidth_mbps > 0:
             raise MeshError("bandwidth_mbps must be above 0")
         check_number(commit_s, "commit_s", high=0.1, above=True)
@@ -134,6 +137,7 @@ class RunningMesh(MeshDeclarations):
         self._copies_mbps = bandwidth_mbps
         self._plan: list[tuple[float, Callable[[], None]]] = []
         self._runner = Runner(logs=logs)
+        self._traffic = Traffic(self._runner.loop, socket_buffer_bytes)
         self._onward = Onward(random.Random(f"onward {seed}"), self._runner.spawn, self._list_canary_mx)
         self._late = LateBounces(random.Random(f"late bounces {seed}"), self._runner.spawn, self._list_webhooks)
         self._began = 0.0
@@ -156,11 +160,16 @@ class RunningMesh(MeshDeclarations):
         latency_s: float = 0.002,
         loss: float = 0.0,
         lost_replies: float = 0.0,
+        buffer_s: float = 0.0,
+        forget_idle_s: float = math.inf,
     ) -> None:
         """Describe the link from a relay to a next hop.
 
         `latency_s` is for one direction. `loss` and `lost_replies` are the shares of connections that break before and
         after the final dot. The messages and second copies that are on the link share `bandwidth_mbps` equally.
+
+        While the line is full, all packets wait in its buffer, for which the line needs `buffer_s`. A firewall forgets
+        connections that are idle for longer than `forget_idle_s`. With either, gossip has the link's latency too.
         """
         ends = f"of the link from {here} to {there}"
         check_number(capacity_mps, f"capacity_mps {ends}", above=True)
@@ -170,6 +179,7 @@ class RunningMesh(MeshDeclarations):
         check_number(lost_replies, f"lost_replies {ends}", high=1)
         self._check_when_built(lambda: self._topology.check_link(here, there))
         link = self._topology.link(here, there)
+        self._equip(link.line, ends, bandwidth_mbps, buffer_s, forget_idle_s)
         link.capacity_mps = capacity_mps
         link.line.bandwidth_mbps = bandwidth_mbps
         link.latency_s = latency_s
@@ -177,16 +187,84 @@ class RunningMesh(MeshDeclarations):
         link.lost_replies = lost_replies
         self._bound = None
 
-    def uplink(self, relays: Sequence[str], bandwidth_mbps: float, *, to: Sequence[str] = ()) -> None:
+    def uplink(
+        self,
+        relays: Sequence[str],
+        bandwidth_mbps: float,
+        *,
+        to: Sequence[str] = (),
+        buffer_s: float = 0.0,
+        forget_idle_s: float = math.inf,
+    ) -> None:
         """Let the links from one or more relays share a line, in addition to their own.
 
         It carries what they send to the next hops in `to`, or else all that they do not send to each other.
+        The other arguments are those of `way`.
         """
         names = as_names(relays)
         if not names:
             raise MeshError("an uplink needs a relay")
-        check_number(bandwidth_mbps, f"bandwidth_mbps of the uplink of {', '.join(names)}", above=True)
-        self._check_when_built(partial(self._topology.add_uplink, Line(bandwidth_mbps), names, as_names(to)))
+        whose = f"of the uplink of {', '.join(names)}"
+        check_number(bandwidth_mbps, f"bandwidth_mbps {whose}", above=True)
+        line = Line(bandwidth_mbps)
+        self._equip(line, whose, bandwidth_mbps, buffer_s, forget_idle_s)
+        self._check_when_built(partial(self._topology.add_uplink, line, names, as_names(to)))
+
+    def change_line(
+        self,
+        relay: str,
+        *,
+        to: str = "",
+        bandwidth_mbps: float | None = None,
+        other_uploads: int | None = None,
+        other_downloads: int | None = None,
+        at: float | None = None,
+    ) -> None:
+        """Change the uplink of a relay, or its line to the next hop `to`. What is not given stays as it is.
+
+        `other_uploads` is the number of connections on which other people send as much as they can. Each gets twice as
+        much of the line as a message does. `other_downloads` take none of it, but fill the buffer of the way back.
+        """
+        changes = {"bandwidth_mbps": bandwidth_mbps, "other_uploads": other_uploads, "other_downloads": other_downloads}
+        given = {key: value for key, value in changes.items() if value is not None}
+        name = f"the line of {relay}{f' to {to}' if to else ''}"
+        if not given:
+            raise MeshError(f"a change of {name} needs one of {', '.join(changes)}")
+        for key, value in given.items():
+            check_number(value, f"{key} of {name}", high=1e6, above=key == "bandwidth_mbps")
+
+        def find_line() -> Line:
+            line = self._topology.find_line(relay, to)
+            if other_downloads and line.buffer_back is None:
+                raise MeshError(f"other_downloads only fill a buffer: give {name} a buffer_s")
+            return line
+
+        def change() -> None:
+            line = find_line()
+            line.bandwidth_mbps = bandwidth_mbps or line.bandwidth_mbps
+            if other_uploads is not None:
+                line.other_uploads = other_uploads
+            if other_downloads is not None and line.buffer_back is not None:
+                line.buffer_back.offer(math.inf if other_downloads else 0.0, other_downloads)
+            self._traffic.note_change(line)
+
+        self._check_when_built(partial(self._check_when_built, find_line))  # after uplinks that are declared later
+        self._at(at, change, f"{name}: {', '.join(f'{key} = {value:g}' for key, value in given.items())}")
+
+    def _equip(self, line: Line, whose: str, bandwidth_mbps: float, buffer_s: float, forget_idle_s: float) -> None:
+        """Give a line its buffers and its firewall, if it has any. Raises MeshError."""
+        check_number(buffer_s, f"buffer_s {whose}", high=60)
+        check_number(forget_idle_s, f"forget_idle_s {whose}", above=True)
+        if not buffer_s and forget_idle_s == math.inf:
+            return
+        if self._built:
+            raise MeshError(f"the mesh runs already: declare buffer_s and forget_idle_s {whose} before `run`")
+        if buffer_s and bandwidth_mbps == math.inf:
+            raise MeshError(f"buffer_s {whose} needs a bandwidth_mbps, or the buffer never fills")
+        line.forget_idle_s = forget_idle_s
+        if buffer_s:
+            line.buffer = Buffer(buffer_s, self._runner.loop.time)
+            line.buffer_back = Buffer(buffer_s, self._runner.loop.time)
 
     def load(
         self,
@@ -391,6 +469,10 @@ class RunningMesh(MeshDeclarations):
         plans = self._topology.relays.values()
         for one, other in self._separated:
             self._network.separate(self._list_node_ids(one), self._list_node_ids(other))
+        self._topology.spread_lines()
+        for here, there, link in self._topology.list_wide_links():
+            for ends in product(self._list_node_ids(here), self._list_node_ids(there)):
+                self._network.wide_links[ends] = link
         if self._copies_mbps < math.inf:
             for here, there in permutations(self._topology.relays, 2):
                 self._topology.link(here, there).copies_line.bandwidth_mbps = self._copies_mbps
@@ -405,7 +487,7 @@ class RunningMesh(MeshDeclarations):
         environment = Environment(
             self._clock,
             self._topology,
-            Traffic(self._runner.loop),
+            self._traffic,
             self._audit,
             self._strategy,
             self._router,

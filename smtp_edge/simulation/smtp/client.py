@@ -6,6 +6,7 @@ real client's `ConnectTimeouts` and `Patience`, and from the settings.
 """
 
 import asyncio
+import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -23,9 +24,11 @@ from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTas
 from smtp_edge.core.send.connection.connector import LOGIN_MIN_S, SESSION_STEPS, ConnectTimeouts, Endpoint
 from smtp_edge.core.send.connection.pool import IDLE_S
 from smtp_edge.core.send.connection.reply_stream import WITHHELD
+from smtp_edge.core.send.connection.sockets import KEEPALIVE
 from smtp_edge.core.send.left_sessions import LeftSessions
 from smtp_edge.core.send.patience import Patience, PatienceTable
 from smtp_edge.core.send.readings import add_readings
+from smtp_edge.core.send.transaction.driver import FIRST_REPLY_S, VANISHED_S
 from smtp_edge.core.send.transaction.result import STAGES, judge_refusal
 from smtp_edge.core.send.transaction.upload_meter import MOVING_S
 from smtp_edge.core.send.used_sessions import UsedSessions
@@ -34,7 +37,8 @@ from smtp_edge.simulation.smtp.hang import ENVELOPE, OPENING, Hang
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
 from smtp_edge.simulation.smtp.waits import Register, Waits
-from smtp_edge.simulation.traffic import CongestionWindow, Passage, Traffic, Upload
+from smtp_edge.simulation.traffic import CHECK_S, CongestionWindow, Passage, Traffic, Upload
+from smtp_edge.testing.faults import HangStage
 
 ROUND_TRIPS = 2
 """The network round trips that a pipelined SMTP transaction takes, including the reply to the final dot."""
@@ -42,6 +46,14 @@ HANDSHAKES = 4
 """Round trips before the first MAIL: TCP, TLS, greeting and EHLO."""
 GREETINGS = 2
 """Round trips until a greeting is read: TCP and the greeting itself."""
+BUFFERED_TRIPS = {
+    HopKind.PEER: {Step.GREETING: 2, Step.EHLO: 1},
+    HopKind.SMART_HOST: {Step.GREETING: 1, Step.EHLO: 1, Step.STARTTLS: 2, Step.AUTH: 1},
+    HopKind.MX: {Step.GREETING: 1, Step.EHLO: 1, Step.STARTTLS: 2},
+}
+"""How often each step of opening a session waits in the buffers of a link. A peer greets after the TLS handshake."""
+ORPHAN_S = 100.0
+"""For how long Linux goes on sending the data of a socket that has been closed."""
 DNS_S = 0.002
 """The time that a DNS query takes."""
 BUSY = Reply(451, "Try again later", "4.3.0")
@@ -74,6 +86,8 @@ class _Session:
     idle_since: float | None = None
     """When the last transaction ended, or None if there has been none."""
     window: CongestionWindow = field(default_factory=CongestionWindow)
+    queued_s: float = 0.0
+    """The least time that buffers have added to a round trip of the connection."""
 
 
 @dataclass(slots=True, eq=False)
@@ -87,9 +101,16 @@ class _Sending:
     """None if the data takes no time."""
     passing: Register = field(default_factory=dict)
     """The wait for the end of the upload."""
+    is_written: bool = False
+    """Whether the socket has taken the final dot before the upload was done."""
 
     def is_moving(self, now: float) -> bool:
         return self.upload is not None and now - self.upload.moved_at < MOVING_S
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the final dot has been written, and cannot be taken back."""
+        return self.is_written and self.upload is not None and not self.upload.is_end_held_up
 
     def describe(self, now: float) -> uploads.Progress:
         """Return what a real client would read from its socket."""
@@ -191,7 +212,7 @@ class ModelledClient:
             if failure is not None:
                 self._watcher.record_refusals(self._node_id, target.hop, job, failure)
                 return failure
-            session = _Session(server.generation)
+            session = _Session(server.generation, queued_s=link.queued_s)
             result = replace(await self._transact(server, link, job, waits, session), new_connection=True)
             self._used_sessions.note_result(target.hop, result, now())
         self._watcher.record_refusals(self._node_id, target.hop, job, result)
@@ -211,7 +232,7 @@ class ModelledClient:
         if failure is not None:
             return failure
         ready = Reply(250, "Ok", "2.0.0")
-        return AttemptResult(OutcomeKind.ACCEPTED, (), ready, latency_s=2 * link.latency_s)
+        return AttemptResult(OutcomeKind.ACCEPTED, (), ready, latency_s=link.round_trip_s)
 
     async def find_mx_hosts(self, domain: str) -> tuple[str, ...]:
         """Return the names of the MX hosts of a domain, after the time that a DNS query takes."""
@@ -241,6 +262,8 @@ class ModelledClient:
         for waiting in self._stalled.pop(hop.id, ()):
             finish(waiting, False)
         for _, sending in self._sending.values():
+            if sending.is_in_doubt and hop.kind is not HopKind.PEER:
+                continue
             if sending.hop_id == hop.id and not sending.is_moving(asyncio.get_running_loop().time()):
                 for waiting in list(sending.passing):
                     finish(waiting, False)
@@ -287,11 +310,14 @@ class ModelledClient:
         began = loop.time()
         endpoint = _name_endpoint(server)
         waits.begin(Step.CONNECT)
-        if (link.closed or server.silent) and not link.refuses:
+        is_dropped = (link.closed or server.silent) and not link.refuses
+        if answer_s := math.inf if is_dropped else link.queued_s:
             allowed_s = min(self._timeouts.first_s, self._timeouts.allow(endpoint))
-            if await waits.wait(began + allowed_s, True):
+            has_stayed = await waits.wait(began + min(answer_s, allowed_s), True)
+            if has_stayed and answer_s > allowed_s:
                 self._timeouts.note_timeout(endpoint, allowed_s)
-            return waits.build_failure(OutcomeKind.CONNECT_FAILED, "connect: timed out")
+            if not has_stayed or answer_s > allowed_s:
+                return waits.build_failure(OutcomeKind.CONNECT_FAILED, "connect: timed out")
         if server.refusing or link.refuses:
             await asyncio.sleep(2 * link.latency_s)
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: connection refused")
@@ -307,7 +333,7 @@ class ModelledClient:
         return None
 
     async def _await_opening(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
-        """Wait at each step before MAIL at which the server hangs. Returns the result if that ends the attempt."""
+        """Wait for hangs and buffers at each step before MAIL. Returns the result if that ends the attempt."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         endpoint = _name_endpoint(server)
@@ -317,6 +343,8 @@ class ModelledClient:
         for stage, step in OPENING.items():
             waits.begin(step)
             hang = server.draw_hang(stage, self._node_id)
+            if hang is None and link.buffers:
+                hang = _build_wait_in_buffers(server, link, stage)
             if step is Step.EHLO:
                 setup_s = self._timeouts.allow_setup(server.hop.kind)
                 until = min(began + allowed_s * SESSION_STEPS, loop.time() + setup_s)
@@ -340,6 +368,8 @@ class ModelledClient:
         began = loop.time()
         generation = server.generation
         answers = None
+        if session.idle_since is not None and _is_forgotten(link, began - session.idle_since):
+            return await self._await_forgotten(server, waits)
         if not (link.closed or server.silent):
             answers = server.refuse_used_session(session.carried) or server.answer_envelope(job, self._node_id)
         ending = None if answers is None else answers.ending
@@ -348,29 +378,42 @@ class ModelledClient:
             return failure
         if answers is not None:
             if ending is not None:
-                await asyncio.sleep(2 * link.latency_s)
+                await asyncio.sleep(link.round_trip_s)
                 if server.generation != generation:
                     return AttemptResult(OutcomeKind.DISCONNECTED, reason="MAIL: connection reset")
                 command, refusal = ending
                 everybody = answers.with_final(refusal) or (refusal,) * len(job.envelope.recipients)
                 return _read_reply(server.hop, refusal, command, answers.rcpt if command == "RCPT" else everybody)
             job = _without_refused(job, answers.rcpt)
-        envelope_s = loop.time() - began + 2 * link.latency_s
+        envelope_s = loop.time() - began + link.round_trip_s
         failure = await self._send_data(server, link, job, waits, session)
         if failure is not None:
             return failure
-        if not job.is_own():
-            return AttemptResult(OutcomeKind.CANCELLED, reason=f"DATA: {WITHHELD}")
+        written = self._find_written(waits)
+        if written is None and not job.is_own():
+            return _build_withheld()
         reply = await self._finish(server, link, job, waits)
         if isinstance(reply, str):
-            return AttemptResult(
-                OutcomeKind.IN_DOUBT, reason=str(waits.left or f"final dot: {reply}"), silence=waits.left
-            )
+            return _build_doubt(waits, reply)
         took_s = loop.time() - began
         if waits.patience is not None and not job.verdict_delay_s:
-            waits.patience.note_message(envelope_s, took_s - envelope_s)
+            is_measured = written is not None and job.upload is not None
+            verdict_s = loop.time() - written.moved_at if written and is_measured else took_s - envelope_s
+            waits.patience.note_message(envelope_s, verdict_s)
         replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
         return _read_reply(server.hop, reply, "final dot", replies, took_s)
+
+    async def _await_forgotten(self, server: ModelledServer, waits: Waits) -> AttemptResult:
+        """Wait for the reply to MAIL on a connection that a firewall has forgotten, until it counts as stale."""
+        now = asyncio.get_running_loop().time()
+        stale_s = {HopKind.PEER: VANISHED_S, HopKind.MX: FIRST_REPLY_S}.get(server.hop.kind, math.inf)
+        until = now + self._queue.attempt_timeout_s
+        waits.begin(Step.MAIL)
+        waits.may_be_stale = True
+        if await waits.wait(min(now + stale_s, until), now + stale_s < until, (self._stalled[server.hop.id],)):
+            waits.is_stale = True
+        waits.may_be_stale = False
+        return _build_unanswered(waits, Step.MAIL, until)
 
     async def _await_envelope(
         self, server: ModelledServer, job: DeliveryJob, waits: Waits, last: Step, *, is_reused: bool
@@ -392,7 +435,7 @@ class ModelledClient:
     async def _finish(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits) -> Reply | str:
         """Send the final dot. Returns its reply, or the reason why none has come."""
         generation = server.generation
-        until = asyncio.get_running_loop().time() + max(self._queue.final_timeout_s, self._queue.attempt_timeout_s)
+        until = asyncio.get_running_loop().time() + self._find_verdict_timeout_s()
         hang = server.draw_hang("dot", self._node_id, job.envelope)
         waits.begin(_name_verdict(server))
         if hang is not None and not hang.keeps:
@@ -458,14 +501,15 @@ class ModelledClient:
         size_bytes = len(job.prefix) + job.data.size_bytes
         passage = Passage(link.lines, server.connection_bandwidth_mbps)
         round_trips = ROUND_TRIPS
-        if passage.is_limited or size_bytes > session.window.size_bytes:
+        if passage.is_limited or link.buffers or size_bytes > session.window.size_bytes:
+            session.queued_s = min(session.queued_s, link.queued_s)
             failure = await self._await_go_ahead(server, link, waits)
-            sending = self._begin_sending(server, link, job, waits)
-            if failure := failure or await self._upload(server, link, size_bytes, passage, waits, session, sending):
+            sending = self._begin_sending(server, link, job, waits, session)
+            if failure := failure or await self._upload(server, link, job, passage, waits, session, sending):
                 return failure
             round_trips -= 1
         elif job.upload is not None:
-            self._begin_sending(server, link, job, waits)
+            self._begin_sending(server, link, job, waits, session)
         began = loop.time()
         waits.begin(_name_verdict(server))  # a real client feels the queue of a busy server after its final dot
         sent: asyncio.Future[bool] = loop.create_future()
@@ -486,7 +530,11 @@ class ModelledClient:
             server.transactions.pop(sent, None)
         if not alive:
             return AttemptResult(OutcomeKind.DISCONNECTED, reason="DATA: connection reset")
-        if failure := await self._await_open_link(server, link, waits, began):
+        if self._find_written(waits) is not None:
+            failure = await self._await_lost_dot(server, link, waits)
+        else:
+            failure = await self._await_open_link(server, link, waits, began)
+        if failure is not None:
             return failure
         if self._rng.random() < server.error_rate:
             return _read_reply(server.hop, BUSY, "MAIL", (BUSY,) * len(job.envelope.recipients))
@@ -505,16 +553,35 @@ class ModelledClient:
                 return _build_unanswered(waits, Step.DATA, until)
         return None
 
+    async def _await_lost_dot(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
+        """Wait while the packet with the final dot is dropped. Returns the result if that ends the attempt."""
+        until = asyncio.get_running_loop().time() + self._find_verdict_timeout_s()
+        with self._awaiting_verdict():
+            while link.closed or server.silent:
+                if not await self._stall(server, link, until, self._select_group(server), waits):
+                    return _build_doubt(waits, "no reply")
+        return None
+
+    def _find_written(self, waits: Waits) -> Upload | None:
+        """Return the upload of an attempt if its socket has taken the final dot before the data had passed."""
+        _, sending = self._sending.get(waits, (None, None))
+        return sending.upload if sending is not None and sending.is_written else None
+
+    def _find_verdict_timeout_s(self) -> float:
+        return max(self._queue.final_timeout_s, self._queue.attempt_timeout_s)
+
     async def _await_go_ahead(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
         """Wait for the round trip of the envelope. Returns the result if that ends the attempt."""
         began = asyncio.get_running_loop().time()
         waits.begin(Step.MAIL)
-        if not await waits.wait(began + 2 * link.latency_s, True, (server.transactions,)):
+        if not await waits.wait(began + link.round_trip_s, True, (server.transactions,)):
             return waits.build_failure(OutcomeKind.DISCONNECTED, "MAIL: connection reset")
         return await self._await_open_link(server, link, waits, began)
 
-    def _begin_sending(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits) -> _Sending:
-        sending = _Sending(server.hop.id, asyncio.get_running_loop().time(), 2 * link.latency_s)
+    def _begin_sending(
+        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits, session: _Session
+    ) -> _Sending:
+        sending = _Sending(server.hop.id, asyncio.get_running_loop().time(), 2 * link.latency_s + session.queued_s)
         self._sending[waits] = job, sending
         return sending
 
@@ -522,7 +589,7 @@ class ModelledClient:
         self,
         server: ModelledServer,
         link: ModelledLink,
-        size_bytes: int,
+        job: DeliveryJob,
         passage: Passage,
         waits: Waits,
         session: _Session,
@@ -537,31 +604,69 @@ class ModelledClient:
                 finish(waiting, True)
 
         upload = Upload(
-            size_bytes,
+            len(job.prefix) + job.data.size_bytes,
             passage,
             wake,
             window=session.window,
-            round_trip_s=2 * link.latency_s,
+            round_trip_s=2 * link.latency_s + link.queued_back_s,
+            queued_s=link.queued_outward_s,
             is_cut=lambda: link.closed or server.silent,
         )
         waits.begin(Step.MAIL_DATA)
         waits.upload = upload
         sending.upload = upload
         self._traffic.start(upload)
+        socket_bytes = self._traffic.socket_buffer_bytes
+        generation = server.generation
         try:
             while not upload.is_done:
+                if socket_bytes and upload.unsent_bytes <= socket_bytes:
+                    return await self._empty_socket(server, link, job, waits, sending)
                 until = upload.moved_at + self._queue.attempt_timeout_s
-                registers = (passing, server.transactions)
+                look_at = min(until, loop.time() + CHECK_S) if socket_bytes else until
                 is_stuck = loop.time() >= until
-                if is_stuck or link.refuses or not await waits.wait(until, True, registers):
+                if is_stuck or link.refuses or not await waits.wait(look_at, True, (passing, server.transactions)):
                     return _build_unanswered(waits, Step.MAIL_DATA, until)
         finally:
-            self._traffic.abort(upload)
             waits.upload = None
+            if sending.is_in_doubt and not upload.is_done and self._can_arrive_late(job):
+                upload.on_done = partial(self._arrive_late, server, link, job, generation)
+                getattr(loop, "world", loop).call_later(ORPHAN_S, self._traffic.abort, upload)
+            else:
+                self._traffic.abort(upload)
         return None
 
+    async def _empty_socket(
+        self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, waits: Waits, sending: _Sending
+    ) -> AttemptResult | None:
+        """Write the final dot, and wait until it has passed the lines. Returns the result if the attempt ends first."""
+        if not job.is_own():
+            return _build_withheld()
+        upload = sending.upload
+        assert upload is not None
+        sending.is_written = True
+        generation = server.generation
+        waits.begin(_name_verdict(server))
+        registers = (sending.passing, server.transactions, self._verdicts)
+        with self._awaiting_verdict():
+            while not upload.is_done:
+                until = upload.moved_at + self._find_verdict_timeout_s()
+                is_stuck = asyncio.get_running_loop().time() >= until
+                if is_stuck or link.refuses or not await waits.wait(until, True, registers):
+                    break
+        if upload.is_done and waits.left is None:
+            return None
+        if upload.is_end_held_up and server.generation == generation:
+            return _build_unanswered(waits, Step.MAIL_DATA, until)
+        return _build_doubt(waits, "no reply")
+
+    def _can_arrive_late(self, job: DeliveryJob) -> bool:
+        """Return True if this machine goes on sending what a closed socket has. A spool file may be gone by then."""
+        own = self._find_server(Hop(HopKind.PEER, self._node_id).id)
+        return job.data.path is None and own is not None and not own.silent
+
     def _arrive_late(self, server: ModelledServer, link: ModelledLink, job: DeliveryJob, generation: int) -> None:
-        """Deliver a message whose final dot was on the wire when the relay died. Nobody reads the reply."""
+        """Deliver a message whose final dot was on its way when the attempt ended. Nobody reads the reply."""
         is_reachable = not (link.closed or server.silent or server.refusing)
         if server.generation != generation or not is_reachable:
             return
@@ -582,9 +687,11 @@ class ModelledClient:
         if server.reply_delay_s:
             loop = asyncio.get_running_loop()
             at = loop.time() + server.vary(server.reply_delay_s)
+            if _is_forgotten(link, at - loop.time()):
+                at = math.inf
             if not await waits.wait(min(at, until), at <= until, (server.transactions, self._verdicts)):
                 return "no reply" if loop.time() >= until else "connection reset"
-        await asyncio.sleep(link.latency_s)
+        await asyncio.sleep(link.latency_s + link.queued_back_s)
         if server.generation != generation or self._rng.random() < link.lost_replies:
             return "connection reset"
         while link.closed or server.silent:
@@ -613,6 +720,26 @@ class ModelledClient:
 def _describe_refused_session(command: str, reply: Reply) -> AttemptResult:
     kind = OutcomeKind.LOGIN_REFUSED if command == "AUTH" and reply.permanent else OutcomeKind.HOP_TEMPFAIL
     return AttemptResult(kind, (), reply, f"{command}: {reply}")
+
+
+def _build_doubt(waits: Waits, reason: str) -> AttemptResult:
+    """Return the result of an attempt whose wait after the final dot has failed."""
+    return AttemptResult(OutcomeKind.IN_DOUBT, reason=str(waits.left or f"final dot: {reason}"), silence=waits.left)
+
+
+def _build_withheld() -> AttemptResult:
+    return AttemptResult(OutcomeKind.CANCELLED, reason=f"DATA: {WITHHELD}")
+
+
+def _build_wait_in_buffers(server: ModelledServer, link: ModelledLink, stage: HangStage) -> Hang | None:
+    """Return a hang for the time that a stage of opening a session spends in buffers, or None if it spends none."""
+    delay_s = BUFFERED_TRIPS[server.hop.kind].get(OPENING[stage], 0) * link.queued_s
+    return Hang(at=stage, delay_s=delay_s) if delay_s else None
+
+
+def _is_forgotten(link: ModelledLink, idle_s: float) -> bool:
+    """Return True if a firewall forgets a connection that carries nothing but TCP's keepalive for so long."""
+    return min(idle_s, KEEPALIVE["TCP_KEEPIDLE"]) > link.forget_idle_s
 
 
 def _name_endpoint(server: ModelledServer) -> Endpoint:

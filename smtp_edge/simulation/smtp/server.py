@@ -12,7 +12,7 @@ from smtp_edge.core.send.transaction.result import choose_worst, find_closing
 from smtp_edge.envelope import Envelope
 from smtp_edge.reply import Reply
 from smtp_edge.simulation.smtp.hang import Hang
-from smtp_edge.simulation.traffic import Line
+from smtp_edge.simulation.traffic import Buffer, Line, sum_delays_s
 from smtp_edge.testing.faults import HangStage
 
 REPLY_SPREAD = 0.45
@@ -138,6 +138,11 @@ class ModelledLink:
     """The lines that it shares with other links."""
     copies_line: Line = field(default_factory=Line)
     """A further line for the calls between relays, which mail does not use."""
+    buffers: tuple[Buffer, ...] = ()
+    """The buffers on the way to the next hop."""
+    buffers_back: tuple[Buffer, ...] = ()
+    forget_idle_s: float = float("inf")
+    """For how long the firewalls of both directions let a connection be idle."""
     speed: float = 1.0
     """The factor by which the link's capacity is currently multiplied; below 1 while it is degraded."""
     loss: float = 0.0
@@ -162,6 +167,43 @@ class ModelledLink:
     def lines(self) -> tuple[Line, ...]:
         """The lines that mail has to pass."""
         return self.line, *self.uplinks
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether the link has a buffer or a firewall that forgets."""
+        return bool(self.buffers) or self.forget_idle_s < float("inf")
+
+    @property
+    def queued_outward_s(self) -> float:
+        """The time that a packet to the next hop now spends in buffers."""
+        return sum_delays_s(self.buffers) if self.buffers else 0.0
+
+    @property
+    def queued_back_s(self) -> float:
+        return sum_delays_s(self.buffers_back) if self.buffers else 0.0
+
+    @property
+    def queued_s(self) -> float:
+        """The time that buffers now add to a round trip."""
+        return self.queued_outward_s + self.queued_back_s if self.buffers else 0.0
+
+    @property
+    def outward_s(self) -> float:
+        return self.latency_s + self.queued_outward_s
+
+    @property
+    def round_trip_s(self) -> float:
+        return 2 * self.latency_s + self.queued_s
+
+    def note_line(self, line: Line, *, is_opposite: bool = False) -> None:
+        """Take on the buffers and the firewall of a line of this link, or of the link in the opposite direction."""
+        self.forget_idle_s = min(self.forget_idle_s, line.forget_idle_s)
+        if line.buffer is None or line.buffer_back is None:
+            return
+        outward, back = (line.buffer_back, line.buffer) if is_opposite else (line.buffer, line.buffer_back)
+        if outward not in self.buffers:
+            self.buffers += (outward,)
+            self.buffers_back += (back,)
 
     @property
     def closed(self) -> bool:

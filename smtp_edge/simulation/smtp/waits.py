@@ -148,8 +148,10 @@ class Waits:
 
     def _check(self, watch: SilenceWatch) -> None:
         self._timer = self._loop.call_later(TICK_S, self._check, watch)
-        silent_since = self._since if self.upload is None else self.upload.moved_at
-        left = watch.check(self._step, silent_since, self._loop.time())
+        upload = self.upload
+        silent_since = self._since if upload is None else upload.moved_at
+        step = Step.MAIL_DATA if upload is not None and upload.is_end_held_up else self._step
+        left = watch.check(step, silent_since, self._loop.time())
         is_stale = self.may_be_stale and watch.has_reported
         if left is None and not is_stale:
             return
