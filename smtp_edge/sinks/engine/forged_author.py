@@ -9,8 +9,8 @@ import re
 from collections.abc import Sequence
 
 from router.addresses import canonical_domain
-from smtp_edge.base.smtp.headers.stranger_mark import find_unproven, list_authors
-from smtp_edge.envelope import Client, Envelope, Recipient
+from smtp_edge.base.smtp.headers.stranger_mark import AUTHORS_MAX, find_unproven, list_authors
+from smtp_edge.envelope import Client, Envelope, ReceivedMessage, Recipient
 from smtp_edge.sinks.engine.chain import SinkChain, SinkFailure
 from smtp_edge.sinks.engine.rules import MessageFacts
 from smtp_edge.sinks.message.fields import Field, join_header, make_field
@@ -29,11 +29,16 @@ _DMARC_PASS = re.compile(r";\s*dmarc\s*=\s*pass\b", re.IGNORECASE)
 _PLAIN_ADDRESS = re.compile(r"[\w.+=-]{1,64}@[A-Za-z0-9.-]{1,255}", re.ASCII)
 
 
-def find_own_author(header: bytes, recipients: Sequence[Recipient], chain: SinkChain) -> str:
-    """Return a From address of a stranger's message that is in a signing domain or a recipient's, or else ""."""
-    domains = {canonical_domain(recipient.domain) for recipient in recipients}
-    own = (one for one in list_authors(header) if _find_domain(one) in domains or chain.list_signers_for(one))
-    return next(own, "")
+async def find_own_author(header: bytes, message: ReceivedMessage, chain: SinkChain) -> str:
+    """Return a From address that is in a recipient's domain, a signing domain or a relay domain, or else "".
+
+    Raises LookupFailed.
+    """
+    authors = list_authors(header)
+    domains = {canonical_domain(recipient.domain) for recipient in message.envelope.recipients}
+    if message.is_relay_domain is not None:
+        domains.update([one for one in map(_find_domain, authors[:AUTHORS_MAX]) if await message.is_relay_domain(one)])
+    return next((one for one in authors if _find_domain(one) in domains or chain.list_signers_for(one)), "")
 
 
 async def is_proven(chain: SinkChain, envelope: Envelope, content: Content, fields: Sequence[Field]) -> bool:

@@ -80,6 +80,13 @@ class RelayPolicy(FileOwner):
             return await networks.matches(address)
         return False
 
+    async def is_relay_domain(self, domain: str) -> bool:
+        """Return True if a domain is in `relay_domains`. Raises LookupFailed."""
+        if not self.has_tables:
+            return self._domains.matches(domain)
+        _, domains = self._lists
+        return await domains.matches(domain)
+
     async def list_open_settings(self) -> list[str]:
         """Return the names of the settings whose tables match a key that nobody would list. Raises LookupFailed."""
         networks, domains = self._lists

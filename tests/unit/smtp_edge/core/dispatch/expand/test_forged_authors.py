@@ -7,7 +7,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from smtp_edge.auth.senders import SenderMap
+from smtp_edge.config.sections.listeners import ListenerSettings
+from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.dispatch.schedule import leaving_header
+from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
 from smtp_edge.features.builtin_sinks.dkim import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Message, Sink
@@ -68,6 +71,17 @@ async def test_a_provider_gets_no_unproven_own_author(tmp_path: Path, given, add
     stored, sent = await forward(tmp_path, given + FORGED, *([Results(added)] if added else []), stranger=True)
     assert b"\nFrom: ceo@relay.test\r\n" in stored
     assert (REPLACED in sent, b"\nFrom: ceo@relay.test\r\n" in sent) == (is_replaced, not is_replaced)
+
+
+@pytest.mark.usefixtures("account")
+@pytest.mark.parametrize("listed", ["shop.test", "inline:{shop.test=ok}"])
+@pytest.mark.parametrize(("domain", "is_replaced"), [("shop.test", True), ("far.test", False)])
+async def test_each_relay_domain_counts_as_own(tmp_path: Path, listed, domain, is_replaced) -> None:
+    section = {"listen": "127.0.0.1:0", "relay_domains": ["relay.test", listed]}
+    policy = RelayPolicy(parse_section(ListenerSettings, section))
+    content = f"From: ceo@{domain}\r\n\r\ntext\r\n".encode()
+    _, sent = await forward(tmp_path, content, stranger=True, is_relay_domain=policy.is_relay_domain)
+    assert (f"<unverified@{domain}>".encode() in sent) is is_replaced
 
 
 @pytest.mark.usefixtures("account")
