@@ -5,6 +5,8 @@ from a bad path, this node asks up to two of the suspect's other neighbours whet
 question travels along existing sessions that avoid the suspect, like the indirect probe of SWIM. If a neighbour does,
 the limit is doubled. If none does, or none can be asked, the link is withdrawn at once.
 
+On a busy line the limit is longer (`gossip.round_trips`).
+
 A node that was paused suspects nobody until a grace period is over, because the silence was its own fault.
 """
 
@@ -167,11 +169,15 @@ class FailureDetector:
             return None
         if not suspicion.vouched:
             return f"silent for {silent_s:.1f} s"
-        if silent_s > 2 * limit_s:
+        if silent_s > limit_s + self._quiet_limit_s(session, now):
             return f"silent for {silent_s:.1f} s, but others hear it"
         return None
 
     def _limit_s(self, session: GossipSession, now: float) -> float:
+        """Return how long a session may be silent on its line as that is now."""
+        return session.line.queueing.stretch(self._quiet_limit_s(session, now), now)
+
+    def _quiet_limit_s(self, session: GossipSession, now: float) -> float:
         """Return how long a session may be silent, allowing for the delays of this node and of the peer."""
         lag_s = min(PEER_LAG_MAX_S, session.hello.lag_ms / 1000) if session.hello is not None else 0.0
         rest_s = RESTS_MISSED * session.longest_rest_s

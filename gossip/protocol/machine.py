@@ -34,7 +34,7 @@ from gossip.protocol.quarantine import ExcludedMembers, Revocation
 from gossip.protocol.record_exchange import RecordExchange
 from gossip.protocol.repair import DatabaseRepair
 from gossip.protocol.roster import Roster
-from gossip.protocol.session import GossipSession
+from gossip.protocol.session import GossipSession, PeerLine
 from gossip.settings import GossipSettings
 from gossip.status import EventKind, GossipStats
 from gossip.wire.frames import (
@@ -195,6 +195,10 @@ class Machine:
     def session(self, peer: NodeId) -> GossipSession | None:
         """Return the session with a peer, or None. The caller must not change it."""
         return self._sessions.by_peer.get(peer)
+
+    def line(self, peer: NodeId) -> PeerLine:
+        """Return what is known of the line to a member, to be read only."""
+        return self._sessions.lines.get(peer) or PeerLine()
 
     def peers(self) -> list[NodeId]:
         """Return the members that have a session with this node."""

@@ -17,7 +17,7 @@ from gossip.protocol.neighbourhood import Neighbourhood
 from gossip.protocol.origination import Origination
 from gossip.protocol.quarantine import VerifyBudget
 from gossip.protocol.repair import DatabaseRepair
-from gossip.protocol.session import GossipSession
+from gossip.protocol.session import GossipSession, PeerLine
 from gossip.protocol.silence import Silence
 from gossip.settings import GossipSettings
 from gossip.status import EventKind
@@ -61,11 +61,13 @@ class PeerSessions:
         self.by_peer = by_peer
         self.advertised = AdvertisedSessions()
         self._round_trips_ms: dict[NodeId, int] = {}
+        self.lines: dict[NodeId, PeerLine] = {}
+        """The line to each member that has had a session with this node."""
 
     def resume(self, peers: Sequence[NodeId], now: float) -> None:
         """Create sessions that have been up for a while. For simulators."""
         for peer in peers:
-            session = self._create(now)
+            session = self._create(peer, now)
             self.by_peer[peer] = session
             session.hello = Hello(1, 1, self._database.root())
             session.hellos_sent = 1
@@ -74,15 +76,22 @@ class PeerSessions:
             session.heard_back_at = now
         self.advertised.listed = frozenset(peers)
 
-    def _create(self, now: float, *, continues: bool = False) -> GossipSession:
+    def _create(self, peer: NodeId, now: float, *, continues: bool = False) -> GossipSession:
         settings = self._settings
+        if peer not in self.lines:
+            self.lines = {node: line for node, line in self.lines.items() if self._is_known(node)}
+            self.lines[peer] = PeerLine()
         return GossipSession(
             Silence(settings, now),
             now,
             VerifyBudget(settings.verify_per_s, settings.verify_burst, now),
             VerifyBudget(CHECKS_PER_S, CHECKS_PER_S, now),
+            self.lines[peer],
             continues=continues,
         )
+
+    def _is_known(self, node: NodeId) -> bool:
+        return node in self.by_peer or self._database.info(node) is not None
 
     def advertise(self, now: float) -> None:
         """Schedule a SESSIONS record that lists the peers with which this node has a working session."""
@@ -115,7 +124,7 @@ class PeerSessions:
     def begin(self, peer: NodeId, effects: Effects, now: float) -> bool:
         """Start a session, which may replace an older one. Return True if the peer was not advertised as up before."""
         known = peer in self.by_peer
-        self.by_peer[peer] = self._create(now, continues=peer in self.advertised.listed)
+        self.by_peer[peer] = self._create(peer, now, continues=peer in self.advertised.listed)
         self._detector.clear(peer)
         is_news = self._contacts.record_session(peer)
         self._neighbourhood.mark_stale()

@@ -11,6 +11,7 @@ from gossip.linkstate import Key, Urgency
 from gossip.protocol.quarantine import VerifyBudget
 from gossip.protocol.reserves import REST_MAX_S
 from gossip.protocol.silence import Silence
+from gossip.round_trips import GRACE_MAX_S, Queueing, ShortestTrip, compute_grace_s
 from gossip.wire.frames import Hello, Record
 
 PUSH_MAX = 64
@@ -19,8 +20,18 @@ FLUSH_MAX = 256
 """Most advertisements in one batch. The rest waits for the next batch."""
 BUSY = 16
 """After a batch with more records than this, the pause is longer, so that more records are sent together."""
-SENT_KEPT = 8
+SENT_KEPT = 16
 """How many send times of hellos are kept, for measuring the round trip."""
+
+
+@dataclass(slots=True)
+class PeerLine:
+    """What is known of the line to a peer. It outlasts a session, whose first round trips are often slow."""
+
+    shortest: ShortestTrip = field(default_factory=ShortestTrip)
+    queueing: Queueing = field(default_factory=Queueing)
+    excused_until: float = float("-inf")
+    """This node has promised the peer not to count it as away before this time, so that its lease can be longer."""
 
 
 @dataclass(slots=True)
@@ -33,6 +44,7 @@ class GossipSession:
     """Limits the signature checks that the peer can cause."""
     checks: VerifyBudget
     """Limits the peer's questions and answers about silent nodes."""
+    line: PeerLine = field(default_factory=PeerLine)
     eager: bool = True
     """Whether new records are sent to the peer in full. Otherwise the peer only gets their ids."""
     blocked: bool = False
@@ -63,14 +75,16 @@ class GossipSession:
     sent_at: dict[int, float] = field(default_factory=dict)
     """When each of the last few hellos was sent, by sequence number, for measuring the round-trip time."""
     round_trip_s: float | None = None
-    shortest_trip_s: float = float("inf")
-    """The shortest round trip of a hello. It shows the distance, whatever the load of the line and the machines."""
+    restarted_at: float = float("-inf")
+    """When the timeouts were last restarted. The round trip of an earlier hello shows no queueing."""
     heard_back: int = 0
     """The sequence number of this node's latest hello that the peer has acknowledged."""
     heard_back_at: float = 0.0
     """When the peer last acknowledged a heartbeat of this node."""
     confirmed_at: float = float("-inf")
     """The time at which this node sent the latest hello that the peer has acknowledged."""
+    grace_s: float = 0.0
+    """The peer has promised not to count this node as away for this long after `confirmed_at`."""
     unwanted_since: float | None = None
     mismatches: int = 0
     repair_after: float = float("-inf")
@@ -105,6 +119,7 @@ class GossipSession:
         """Do not hold the silence so far against the peer, because the session has rested or this node was paused."""
         self.silence.touch(now)
         self.heard_back_at = now
+        self.restarted_at = now
 
     def has(self, key: Key, mark: int) -> bool:
         """Return True if the peer is known to have exactly this record."""
@@ -123,11 +138,24 @@ class GossipSession:
             del self.sent_at[next(iter(self.sent_at))]
         heard = 0
         held_ms = 0
+        grace_s = 0.0
         if self.hello is not None:
             heard = self.hello.sequence
             held_ms = int(1000 * (now - self.hello_at))
+            grace_s = compute_grace_s(self.line.queueing.estimate_s(now))
+        if grace_s:
+            self.line.excused_until = max(self.line.excused_until, self.hello_at + grace_s)
         return Hello(
-            self.hellos_sent, heard, root, lag_ms, wanted, records, held_ms=held_ms, rest_s=rest_s, sent_at=wall
+            self.hellos_sent,
+            heard,
+            root,
+            lag_ms,
+            wanted,
+            records,
+            held_ms=held_ms,
+            rest_s=rest_s,
+            sent_at=wall,
+            grace_ms=int(1000 * grace_s),
         )
 
     def record_hello(self, hello: Hello, now: float) -> bool:
@@ -144,12 +172,20 @@ class GossipSession:
             self.heard_back = hello.heard
             self.heard_back_at = now
             if sent_at is not None:
-                self.confirmed_at = sent_at
-                trip_s = max(0.0, now - sent_at - hello.held_ms / 1000)
-                self.shortest_trip_s = min(self.shortest_trip_s, trip_s)
-                before = self.round_trip_s
-                self.round_trip_s = trip_s if before is None else before + (trip_s - before) / 8
+                self._record_confirmation(hello, sent_at, now)
         return became_two_way
+
+    def _record_confirmation(self, hello: Hello, sent_at: float, now: float) -> None:
+        """Record the peer's promise and the round trip, now that it has acknowledged the hello from `sent_at`."""
+        promised_s = min(GRACE_MAX_S, hello.grace_ms / 1000)
+        self.grace_s = max(promised_s, self.confirmed_at + self.grace_s - sent_at)
+        self.confirmed_at = sent_at
+        trip_s = max(0.0, now - sent_at - hello.held_ms / 1000)
+        before = self.round_trip_s
+        self.round_trip_s = trip_s if before is None else before + (trip_s - before) / 8
+        queueing_s = self.line.shortest.record(trip_s, now)
+        if sent_at >= self.restarted_at:
+            self.line.queueing.record(queueing_s - hello.lag_ms / 1000, now)
 
     def measure_clock_ahead_s(self, now: float, wall: int) -> float | None:
         """Return how far the peer's clock is ahead of this node's, to some seconds; None if it has not said."""

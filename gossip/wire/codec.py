@@ -224,6 +224,7 @@ def _encode_hello(hello: Hello) -> pb.Hello:
         held_ms=min(UINT32_MAX, hello.held_ms),
         rest_s=hello.rest_s,
         sent_at=min(UINT32_MAX, max(0, hello.sent_at)),
+        grace_ms=hello.grace_ms,
     )
 
 
@@ -239,6 +240,7 @@ def _decode_hello(message: pb.Hello) -> Hello:
         message.held_ms,
         message.rest_s,
         message.sent_at,
+        message.grace_ms,
     )
 
 

@@ -57,6 +57,7 @@ class Hello:
     held_ms: int = 0
     rest_s: int = 0
     sent_at: int = 0
+    grace_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

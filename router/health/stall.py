@@ -13,6 +13,7 @@ import enum
 import math
 from dataclasses import dataclass
 
+from gossip.round_trips import stretch
 from router.settings import RouterSettings
 
 HOLD_S = 12.0
@@ -42,6 +43,8 @@ class StallWatch:
     """The total size of the messages that are being sent."""
     holds_until: float = -math.inf
     """Until when the stall holds mail back, because the messages in flight will show whether the hop hangs."""
+    queueing_s: float = 0.0
+    """For how long packets wait on the link's line now."""
 
     @property
     def needs_probe(self) -> bool:
@@ -95,7 +98,8 @@ class StallWatch:
         return second_at + allowed_s
 
     def _compute_allowed_s(self, typical_s: float | None) -> float:
-        """Return for how long a link with this typical latency may be silent, given the mail data in flight."""
+        """Return for how long a link with this typical latency may be silent, given its line and the data in flight."""
         settings = self.settings
         usual_s = settings.stall_first_s if typical_s is None else settings.stall_latencies * typical_s
-        return max(settings.stall_min_s, usual_s) + self.inflight_bytes / settings.stall_bytes_per_s
+        quiet_s = max(settings.stall_min_s, usual_s)
+        return stretch(quiet_s, self.queueing_s) + self.inflight_bytes / settings.stall_bytes_per_s

@@ -71,6 +71,10 @@ PROXY_ROUND_TRIP_S = 0.002
 HIDDEN_BYTES_PER_S = 50_000
 """Such a line is taken to carry this much. With a lower value, large mail waits longer at a near host that hangs."""
 HIDDEN_MAX_S = 300.0
+FULL_GAP_S = 10.0
+"""A line that is found full again within this time has stayed full."""
+FULL_LONG_S = 40.0
+"""Operators are told of a line that has stayed full for this long. With less, they hear of short bursts."""
 THROUGHPUT_TAU_S = 4.0
 """The time constant of the bytes a second that a link has lately carried."""
 
@@ -146,6 +150,9 @@ class Line:
     """For how long after `measured_at` the line needs no test."""
     _peak_bytes_per_s: float = 0.0
     """The highest bandwidth since just before the last test."""
+    _full_since: float = math.inf
+    _full_at: float = -math.inf
+    """When the line was last found full, of mail or of other traffic."""
     _is_slow: bool = False
     """Whether the last report had an upload that is queueing or is read slowly."""
     _is_read_slowly: bool = False
@@ -187,6 +194,10 @@ class Line:
     def is_moving(self, now: float, within_s: float = MOVING_S) -> bool:
         """Return True if the line is full, and its uploads have made progress within this time."""
         return now - self.moved_at < within_s
+
+    def has_stayed_full(self, now: float) -> bool:
+        """Return True if mail or other traffic has filled the line for longer than a burst lasts, and still does."""
+        return now - self._full_at < FULL_GAP_S and self._full_at - self._full_since >= FULL_LONG_S
 
     def has_room(self, size_bytes: int, now: float, *, may_try_more: bool) -> bool:
         """Return True if a message may begin. Without `may_try_more`, it gets no place as a further connection."""
@@ -240,6 +251,12 @@ class Line:
         self._waiting_bytes[upload.size_class] -= self.uploads.pop(upload)
         if not self.uploads:
             self._measure(0, now)
+
+    def note_full(self, now: float) -> None:
+        """Record that packets queue on the line."""
+        if now - self._full_at >= FULL_GAP_S:
+            self._full_since = now
+        self._full_at = now
 
     def note_carried(self, size_bytes: int, now: float) -> None:
         """Count bytes that have passed."""
@@ -355,4 +372,5 @@ class Line:
             self._trusted_s = DIP_S
         self._proven_bytes_per_s = self.bandwidth
         self.measured_at = now
+        self.note_full(now)
         self._parallelism.observe(sample.upload_s / sample.queueing_s, bytes_per_s, now)

@@ -95,7 +95,8 @@ class Entrances:
         """Return the time that a first call to a member spends on the links of its path."""
         session = self._machine.session(node)
         if session is not None and not self.is_distant(node):
-            return compute_delay_s(session.round_trip_s or 0.0)
+            queueing_s = session.line.queueing.estimate_s(time.monotonic())  # the average is slow to follow it
+            return compute_delay_s(max(session.round_trip_s or 0.0, queueing_s))
         network = self._dialler.read_network()
         paths = network.list_paths(node)
         if self._machine.may_dial(node):
@@ -134,7 +135,8 @@ class Entrances:
 
     async def _try_direct(self, node: NodeId, address: str) -> bool:
         """Return True if a member answers at its address, and otherwise remember that it has not."""
-        delay_s = self._dialler.read_network().estimate_delay_s((node,))
+        queueing_s = self._machine.line(node).queueing.estimate_s(time.monotonic())
+        delay_s = max(self._dialler.read_network().estimate_delay_s((node,)), compute_delay_s(queueing_s))
         began_at = time.monotonic()
         dial = asyncio.create_task(self._dialler.locate(node, address))
         try:

@@ -95,6 +95,8 @@ class DeliveryContext:
     """The provider that its header demands, if it is bound to that provider's hosts."""
     is_inherited: bool = False
     """Whether another node has bound it, so that the tables, sinks and routes of this one do not free it."""
+    full_lines: str = ""
+    """The words for the lines to its next hops that have long been full."""
 
     @property
     def expander(self) -> str:
@@ -141,6 +143,8 @@ def explain_delivery(history: MessageHistory, delivery: QueuedDelivery, context:
         answer = fault + separator + answer if separator else answer
     elif context.cause:
         answer = context.cause + _describe_refusal(delivery)
+    if context.full_lines:
+        answer += f"; {context.full_lines}"
     if (remark := _find_remark(history, delivery)) not in answer:
         answer += f"; the sink adds: {remark}"
     reason = pb.DeliveryReason(delivery=shown, answer=answer, next=following)

@@ -16,6 +16,7 @@ _SEE_DETAILS = f"See the details: {HEALTH}"
 _FIX_ACCOUNT = f"Fix what the reply names or ask the provider. Then run smtpmesh reload, and test: {TEST_HOST}"
 _ASK_PROVIDER = f"Check the provider's status page and your network. To test it: {TEST_HOST}"
 _WAIT = "Check the provider's status page. The mail arrives, so do not send it again. To see the delay: smtpmesh routes"
+_FREE_LINE = "Find out what fills the line, and limit that or give mail priority. To see the mail: smtpmesh routes"
 _SUPPRESSED = "Look for the canaries' address (canary.to) on the provider's suppression list."
 _START_NODE = (
     "Start smtpmesh on that machine, or repair its network. Mail in its queue waits until then, unless another node "
@@ -94,6 +95,8 @@ class Variant(enum.StrEnum):
     """`server-out`: the server has not answered this node once, so a firewall may be in the way."""
     STOPS_MAIL = "stops-mail"
     """`quota`: it is used up, and mail waits that has no other host."""
+    FULL_LINE = "full-line"
+    """`mail-waits`, `exit-hangs`: the line to the next hop has long been full, so the hop may not be at fault."""
     SECOND_HAND = "second-hand"
     """`quota`, `direct-delivery-fails`: another node has the trouble, and its own finding causes the notice."""
 
@@ -173,8 +176,10 @@ class Cause(enum.StrEnum):
             [takes another host](routing.md#a-host-that-hangs) or waits. If it waits, the finding is critical after 35
             seconds. Ask the provider. `smtpmesh host drain` also stops the messages that test it, and
             `smtpmesh queue retry --unanswered --all`
-            [frees the caught mail](routing.md#mail-that-is-caught-after-the-dot), which may arrive twice.
+            [frees the caught mail](routing.md#mail-that-is-caught-after-the-dot), which may arrive twice. If the
+            finding names a [full line](routing.md#busy-lines), look at that first.
         """,
+        variants={Variant.FULL_LINE: Words("{} does not answer over a full line", _FREE_LINE)},
     )
     EXIT_HARMS = Entry(
         name="exit-harms",
@@ -671,7 +676,11 @@ class Cause(enum.StrEnum):
             like other deferred mail. After a restart or a takeover, this warning lasts until the host accepts any mail
             of the same sender, even for another domain. It returns when five further recipients of the domain are
             deferred.
+
+            If the finding names a [full line](routing.md#busy-lines), mail or other traffic has filled that for at
+            least 40 seconds. The provider is not at fault.
         """,
+        variants={Variant.FULL_LINE: Words("mail of {} waits for a full line", _FREE_LINE)},
     )
     QUEUE_LONG = Entry(
         name="queue-long",

@@ -31,6 +31,8 @@ class Exit:
     """The host and port of a smart host that is down, if this node connects to it."""
     is_remote: bool = False
     """True if the state is that which other nodes advertise."""
+    full_line: str = ""
+    """If it hangs while the line to it has long been full, the words for that line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,8 @@ class Route:
     standstill_s: float = 0.0
     """The longest time for which a line of its due mail has made no progress, unless it waits for a limit."""
     standstill_reason: str = ""
+    full_lines: str = ""
+    """The words for the lines to its next hops that carry mail, and have long been full."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,13 +10,14 @@ whether the message leaves. This module does no I/O, and the simulator's client 
     a peer's transaction or transfer   PEER_MIN_S            the least
 
 The steps of opening a session share one usual time, which is that of the slowest. So do the steps from MAIL to the mail
-data, because pipelined commands are often answered together.
+data, because pipelined commands are often answered together. `Patience.stretch` allows for a busy line.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from statistics import median_low
 
+from gossip.round_trips import Queueing
 from router.decision import PEER, Hop
 from router.reading import Step
 
@@ -85,7 +86,8 @@ class _Times:
 class Patience:
     """The usual times of one smart host or peer."""
 
-    def __init__(self, *, is_peer: bool = False) -> None:
+    def __init__(self, *, is_peer: bool = False, line: Queueing | None = None) -> None:
+        self.line = line or Queueing()
         self._is_peer = is_peer
         self._envelope = _Times(PEER_MIN_S if is_peer else TRANSACTION_MIN_S)
         self._verdict = _Times(PEER_MIN_S) if is_peer else _Times(TRANSACTION_MIN_S, FIRST_VERDICT_S)
@@ -110,6 +112,10 @@ class Patience:
         as_last_s = 0.0 if self._is_peer else min(TRANSACTION_MIN_S, LAST_FACTOR * times.latest_s[-1])
         return min(most_s, max(times.least_s, as_last_s, USUAL_FACTOR * usual_s)) + allowance_s
 
+    def stretch(self, patience_s: float, now: float) -> float:
+        """Return what a patience amounts to now. Only the least one grows, since usual times include a busy line."""
+        return max(patience_s, self.line.stretch(min(patience_s, OPENING_MIN_S), now))
+
     def note_reply(self, step: Step, took_s: float) -> None:
         """Record how long a step took. For the steps that share a usual time, record one time for all."""
         self._times[step].latest_s.append(took_s)
@@ -121,9 +127,10 @@ class Patience:
 
 
 class PatienceTable:
-    """The `Patience` with each smart host and peer."""
+    """The `Patience` with each smart host and peer. `get_line` returns the queueing on the way to a hop."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_line: Callable[[Hop], Queueing] = lambda _hop: Queueing()) -> None:
+        self._get_line = get_line
         self._by_hop: dict[Hop, Patience] = {}
 
     def get(self, hop: Hop) -> Patience:
@@ -131,7 +138,7 @@ class PatienceTable:
         if hop not in self._by_hop:
             if len(self._by_hop) >= HOPS_MAX:
                 self._by_hop.clear()
-            self._by_hop[hop] = Patience(is_peer=hop.kind is PEER)
+            self._by_hop[hop] = Patience(is_peer=hop.kind is PEER, line=self._get_line(hop))
         return self._by_hop[hop]
 
 

@@ -58,7 +58,8 @@ class SilenceWatch:
         can_leave = step not in VERDICT_STEPS
         patience_s = self._patience.allow(step, job.data.size_bytes, len(job.envelope.recipients))
         patience_s += 0.0 if can_leave else job.verdict_delay_s
-        if self._silent_s < (patience_s if can_leave else min(patience_s, job.resend_after_s)):
+        due_s = patience_s if can_leave else min(patience_s, job.resend_after_s)
+        if self._silent_s < self._patience.stretch(due_s, now):
             return None
         self._reported_at = now
         silence = Silence(step, self._silent_s, patience_s, can_leave)

@@ -26,6 +26,7 @@ import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -652,7 +653,8 @@ class Keeper:
         """Do the periodic work for one queue, and decide about its copies if a round of questions is due."""
         membership = self._cluster.membership()
         owner = replica.db.state.owner
-        is_out_of_touch = _now() >= compute_lease_expiry(membership, alone=False)
+        # A grace says nothing about how long the owner waits for its keeper.
+        is_out_of_touch = _now() >= compute_lease_expiry(replace(membership, grace_s={}), alone=False)
         if is_out_of_touch:  # the owner may have replaced this keeper unnoticed
             replica.is_up_to_date = False
         if not owner or replica.lock.locked():

@@ -563,7 +563,8 @@ class GossipWorld:
         """Begin to connect a node to a peer, and schedule the outcome: a timeout, a refusal, or the handshakes' end."""
         trip_s = self.network.delay_s(node.node_id, peer) + self.network.delay_s(peer, node.node_id)
         is_wide = (node.node_id, peer) in self.network.wide_links
-        is_too_slow = is_wide and 2.5 * trip_s > self.settings.dial_timeout_s
+        queueing = node.machine.line(peer).queueing
+        is_too_slow = is_wide and 2.5 * trip_s > queueing.stretch(self.settings.dial_timeout_s, self.now)
         node.bytes_sent += 60
         other = self.by_id.get(peer)
         mute = other is None or other.vanished or self.network.blocked(node.node_id, peer)

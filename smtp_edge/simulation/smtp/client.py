@@ -10,7 +10,7 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Protocol
@@ -21,10 +21,12 @@ from router.reading import Stage, Step
 from smtp_edge.base.smtp.peer_extension import parse_credit
 from smtp_edge.config.settings import Settings
 from smtp_edge.core.send.attempt import AttemptHandle, AttemptResult, AttemptTask, DeliveryJob, DeliveryTarget, OnResult
+from smtp_edge.core.send.busy_lines import BusyLines
 from smtp_edge.core.send.connection.connector import LOGIN_MIN_S, SESSION_STEPS, ConnectTimeouts, Endpoint
 from smtp_edge.core.send.connection.pool import IDLE_S
 from smtp_edge.core.send.connection.reply_stream import WITHHELD
 from smtp_edge.core.send.connection.sockets import KEEPALIVE
+from smtp_edge.core.send.connection.tcp_state import ACK_FRESH_MS
 from smtp_edge.core.send.left_sessions import LeftSessions
 from smtp_edge.core.send.patience import Patience, PatienceTable
 from smtp_edge.core.send.readings import add_readings
@@ -33,6 +35,7 @@ from smtp_edge.core.send.transaction.result import STAGES, judge_refusal
 from smtp_edge.core.send.transaction.upload_meter import MOVING_S
 from smtp_edge.core.send.used_sessions import UsedSessions
 from smtp_edge.reply import Reply
+from smtp_edge.simulation.gossip.network import RTO_S
 from smtp_edge.simulation.smtp.hang import ENVELOPE, OPENING, Hang
 from smtp_edge.simulation.smtp.mx import ModelledMx
 from smtp_edge.simulation.smtp.server import ModelledLink, ModelledServer, finish
@@ -52,8 +55,12 @@ BUFFERED_TRIPS = {
     HopKind.MX: {Step.GREETING: 1, Step.EHLO: 1, Step.STARTTLS: 2},
 }
 """How often each step of opening a session waits in the buffers of a link. A peer greets after the TLS handshake."""
+STALE_S = {HopKind.PEER: VANISHED_S, HopKind.MX: FIRST_REPLY_S}
+"""When a used connection that answers nothing is replaced. That to a smart host lasts until its patience ends."""
 ORPHAN_S = 100.0
 """For how long Linux goes on sending the data of a socket that has been closed."""
+SYN_REPEAT_S = 1.0
+"""The time after which TCP asks again for a connection."""
 DNS_S = 0.002
 """The time that a DNS query takes."""
 BUSY = Reply(451, "Try again later", "4.3.0")
@@ -88,6 +95,14 @@ class _Session:
     window: CongestionWindow = field(default_factory=CongestionWindow)
     queued_s: float = 0.0
     """The least time that buffers have added to a round trip of the connection."""
+    last_queued_s: float = 0.0
+    """The time that buffers have added to its last round trip."""
+    acknowledged_at: float = -math.inf
+
+    def note_round_trip(self, queued_s: float, now: float) -> None:
+        self.queued_s = min(self.queued_s, queued_s)
+        self.last_queued_s = queued_s
+        self.acknowledged_at = now
 
 
 @dataclass(slots=True, eq=False)
@@ -139,7 +154,8 @@ class ModelledClient:
         self._find_link = find_link
         self._rng = rng
         self.configure(settings)
-        self._patience = PatienceTable()
+        self.lines = BusyLines()
+        self._patience = PatienceTable(self.lines.get)
         self._left_sessions = LeftSessions()
         self._used_sessions = UsedSessions()
         self._watcher = watcher
@@ -212,7 +228,7 @@ class ModelledClient:
             if failure is not None:
                 self._watcher.record_refusals(self._node_id, target.hop, job, failure)
                 return failure
-            session = _Session(server.generation, queued_s=link.queued_s)
+            session = _Session(server.generation, queued_s=link.queued_s, last_queued_s=link.queued_s)
             result = replace(await self._transact(server, link, job, waits, session), new_connection=True)
             self._used_sessions.note_result(target.hop, result, now())
         self._watcher.record_refusals(self._node_id, target.hop, job, result)
@@ -286,6 +302,7 @@ class ModelledClient:
     async def close(self) -> None:
         """Close the idle connections, and those that messages have left."""
         self._idle.clear()
+        self.lines.close()
         await self._left_sessions.close()
 
     def _take_idle(self, hop: str, server: ModelledServer) -> _Session | None:
@@ -310,17 +327,16 @@ class ModelledClient:
         began = loop.time()
         endpoint = _name_endpoint(server)
         waits.begin(Step.CONNECT)
-        is_dropped = (link.closed or server.silent) and not link.refuses
-        if answer_s := math.inf if is_dropped else link.queued_s:
-            allowed_s = min(self._timeouts.first_s, self._timeouts.allow(endpoint))
-            has_stayed = await waits.wait(began + min(answer_s, allowed_s), True)
-            if has_stayed and answer_s > allowed_s:
-                self._timeouts.note_timeout(endpoint, allowed_s)
-            if not has_stayed or answer_s > allowed_s:
-                return waits.build_failure(OutcomeKind.CONNECT_FAILED, "connect: timed out")
+        waits.measure_line = None
+        if _compute_connect_s(server, link) and not await self._await_connection(server, link, waits):
+            return waits.build_failure(OutcomeKind.CONNECT_FAILED, "connect: timed out")
         if server.refusing or link.refuses:
             await asyncio.sleep(2 * link.latency_s)
+            self.lines.record_no_connection(server.hop)
             return AttemptResult(OutcomeKind.CONNECT_FAILED, reason="connect: connection refused")
+        if waits.patience is not None:
+            again = partial(_connect_and_close, server, link)
+            self.lines.record_connection(server.hop, server.hop.id, link.round_trip_s, again, loop.time())
         if (failure := await self._await_opening(server, link, waits)) is not None:
             return failure
         refusal = server.greet(self._node_id)
@@ -332,13 +348,35 @@ class ModelledClient:
         self._timeouts.note_session(endpoint, loop.time() - began)
         return None
 
+    async def _await_connection(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> bool:
+        """Wait for the answer to a SYN that is queued or dropped. Returns False if that ends the attempt."""
+        now = asyncio.get_running_loop().time
+        began = now()
+        endpoint = _name_endpoint(server)
+        allowed_s = min(self._timeouts.first_s, self._timeouts.allow(endpoint))
+        answer_at = began + _compute_connect_s(server, link)
+        until = began + allowed_s
+        with self.lines.connecting(server.hop):
+            while await waits.wait(min(answer_at, until), True):
+                if answer_at <= until:
+                    return True
+                stretched = began + waits.stretch(allowed_s)
+                if stretched <= until:
+                    self._timeouts.note_timeout(endpoint, allowed_s)
+                    self.lines.record_no_connection(server.hop)
+                    break
+                until = min(stretched, until + SYN_REPEAT_S)
+                answer_at = min(answer_at, now() + _compute_connect_s(server, link))
+        return False
+
     async def _await_opening(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
         """Wait for hangs and buffers at each step before MAIL. Returns the result if that ends the attempt."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         endpoint = _name_endpoint(server)
         allowed_s = self._timeouts.allow_step(endpoint, server.hop.kind)
-        until = began + allowed_s
+        stretched_s = waits.stretch(allowed_s)
+        until = began + stretched_s
         waits.note_answer(2 * link.latency_s)
         for stage, step in OPENING.items():
             waits.begin(step)
@@ -347,7 +385,7 @@ class ModelledClient:
                 hang = _build_wait_in_buffers(server, link, stage)
             if step is Step.EHLO:
                 setup_s = self._timeouts.allow_setup(server.hop.kind)
-                until = min(began + allowed_s * SESSION_STEPS, loop.time() + setup_s)
+                until = min(began + stretched_s * SESSION_STEPS, loop.time() + setup_s)
             if step is Step.AUTH:
                 until = max(until, loop.time() + LOGIN_MIN_S)
             if hang is None or await waits.sit_out(hang, until, server.transactions):
@@ -368,8 +406,11 @@ class ModelledClient:
         began = loop.time()
         generation = server.generation
         answers = None
+        if link.buffers and waits.patience is not None:
+            waits.measure_line = partial(self._measure_line, server, link, waits, session)
         if session.idle_since is not None and _is_forgotten(link, began - session.idle_since):
-            return await self._await_forgotten(server, waits)
+            with self.lines.connecting(server.hop):
+                return await self._await_forgotten(server, waits)
         if not (link.closed or server.silent):
             answers = server.refuse_used_session(session.carried) or server.answer_envelope(job, self._node_id)
         ending = None if answers is None else answers.ending
@@ -403,10 +444,20 @@ class ModelledClient:
         replies = (reply,) * len(job.envelope.recipients) if answers is None else answers.with_final(reply)
         return _read_reply(server.hop, reply, "final dot", replies, took_s)
 
+    def _measure_line(
+        self, server: ModelledServer, link: ModelledLink, waits: Waits, session: _Session, now: float
+    ) -> None:
+        """Record the round trip of a late transaction, if a real client could read one from its socket."""
+        upload = waits.upload
+        if upload is not None and upload.passed_bytes and upload.moved_at == now:
+            session.note_round_trip(link.queued_s, now)
+        if now - session.acknowledged_at <= ACK_FRESH_MS / 1000:
+            self.lines.record_round_trip(server.hop, server.hop.id, 2 * link.latency_s + session.last_queued_s, now)
+
     async def _await_forgotten(self, server: ModelledServer, waits: Waits) -> AttemptResult:
         """Wait for the reply to MAIL on a connection that a firewall has forgotten, until it counts as stale."""
         now = asyncio.get_running_loop().time()
-        stale_s = {HopKind.PEER: VANISHED_S, HopKind.MX: FIRST_REPLY_S}.get(server.hop.kind, math.inf)
+        stale_s = waits.stretch(STALE_S.get(server.hop.kind, math.inf))
         until = now + self._queue.attempt_timeout_s
         waits.begin(Step.MAIL)
         waits.may_be_stale = True
@@ -502,8 +553,7 @@ class ModelledClient:
         passage = Passage(link.lines, server.connection_bandwidth_mbps)
         round_trips = ROUND_TRIPS
         if passage.is_limited or link.buffers or size_bytes > session.window.size_bytes:
-            session.queued_s = min(session.queued_s, link.queued_s)
-            failure = await self._await_go_ahead(server, link, waits)
+            failure = await self._await_go_ahead(server, link, waits, session)
             sending = self._begin_sending(server, link, job, waits, session)
             if failure := failure or await self._upload(server, link, job, passage, waits, session, sending):
                 return failure
@@ -549,7 +599,9 @@ class ModelledClient:
         until = began + self._queue.attempt_timeout_s
         while link.closed or server.silent:
             waits.begin(Step.MAIL)
-            if not await self._stall(server, link, until, self._stalled[server.hop.id], waits):
+            with self.lines.connecting(server.hop):
+                passes = await self._stall(server, link, until, self._stalled[server.hop.id], waits)
+            if not passes:
                 return _build_unanswered(waits, Step.DATA, until)
         return None
 
@@ -570,12 +622,21 @@ class ModelledClient:
     def _find_verdict_timeout_s(self) -> float:
         return max(self._queue.final_timeout_s, self._queue.attempt_timeout_s)
 
-    async def _await_go_ahead(self, server: ModelledServer, link: ModelledLink, waits: Waits) -> AttemptResult | None:
+    async def _await_go_ahead(
+        self, server: ModelledServer, link: ModelledLink, waits: Waits, session: _Session
+    ) -> AttemptResult | None:
         """Wait for the round trip of the envelope. Returns the result if that ends the attempt."""
-        began = asyncio.get_running_loop().time()
+        now = asyncio.get_running_loop().time
+        began = now()
+        queued_s = link.queued_s
+        is_retransmitted = queued_s > session.last_queued_s + RTO_S
         waits.begin(Step.MAIL)
-        if not await waits.wait(began + link.round_trip_s, True, (server.transactions,)):
+        with self.lines.connecting(server.hop) if is_retransmitted else nullcontext():
+            is_answered = await waits.wait(began + link.round_trip_s, True, (server.transactions,))
+        if not is_answered:
             return waits.build_failure(OutcomeKind.DISCONNECTED, "MAIL: connection reset")
+        if not (link.closed or server.silent):
+            session.note_round_trip(queued_s, now())
         return await self._await_open_link(server, link, waits, began)
 
     def _begin_sending(
@@ -720,6 +781,17 @@ class ModelledClient:
 def _describe_refused_session(command: str, reply: Reply) -> AttemptResult:
     kind = OutcomeKind.LOGIN_REFUSED if command == "AUTH" and reply.permanent else OutcomeKind.HOP_TEMPFAIL
     return AttemptResult(kind, (), reply, f"{command}: {reply}")
+
+
+def _compute_connect_s(server: ModelledServer, link: ModelledLink) -> float:
+    """Return by how much the answer to a SYN is later than the link's latency explains. It may never come."""
+    is_dropped = (link.closed or server.silent) and not link.refuses
+    return math.inf if is_dropped else link.queued_s
+
+
+async def _connect_and_close(server: ModelledServer, link: ModelledLink) -> None:
+    """Wait until a server has accepted or refused a connection."""
+    await asyncio.sleep(min(ORPHAN_S, 2 * link.latency_s + _compute_connect_s(server, link)))
 
 
 def _build_doubt(waits: Waits, reason: str) -> AttemptResult:

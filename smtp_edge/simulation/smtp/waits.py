@@ -48,6 +48,8 @@ class Waits:
         """True if such a connection was given up, so that a new one is to be tried."""
         self.upload: Upload | None = None
         """The mail data while it is on its way, unless that takes no time. A server that reads it is not silent."""
+        self.measure_line: Callable[[float], None] | None = None
+        """Is called with the time at each check of a late attempt."""
         self._watch: SilenceWatch | None = None
         if patience is not None and job is not None:
             self._watch = SilenceWatch(patience, job, self._since + UNWATCHED_S)
@@ -63,6 +65,10 @@ class Waits:
         if step is not self._step:
             self._step = step
             self._since = self._loop.time()
+
+    def stretch(self, limit_s: float) -> float:
+        """Return what a time limit amounts to on the line as it is now."""
+        return limit_s if self.patience is None else self.patience.line.stretch(limit_s, self._loop.time())
 
     def note_answer(self, round_trip_s: float) -> None:
         """Record that the server has answered a step of the opening, which takes a round trip beside the wait."""
@@ -148,6 +154,8 @@ class Waits:
 
     def _check(self, watch: SilenceWatch) -> None:
         self._timer = self._loop.call_later(TICK_S, self._check, watch)
+        if self.measure_line is not None:
+            self.measure_line(self._loop.time())
         upload = self.upload
         silent_since = self._since if upload is None else upload.moved_at
         step = Step.MAIL_DATA if upload is not None and upload.is_end_held_up else self._step

@@ -7,6 +7,7 @@ from gossip.pki.identity import Identity
 from router.decision import Hop
 from smtp_edge.config.settings import MxSettings, NodeSettings, QueueSettings, Settings, SmartHostSettings
 from smtp_edge.core.send.attempt import DeliveryTarget
+from smtp_edge.core.send.busy_lines import BusyLines
 from smtp_edge.core.send.connection.access_tokens import AccessTokens
 from smtp_edge.core.send.connection.addresses import AddressFinder
 from smtp_edge.core.send.connection.connector import Connector
@@ -45,7 +46,8 @@ def build_client(
 
 
 def build_connector(**timeouts: float) -> Connector:
-    return Connector(build_settings(**timeouts), "relay.test", None, AccessTokens(), CredentialFiles(), LeftSessions())
+    settings = build_settings(**timeouts)
+    return Connector(settings, "relay.test", None, AccessTokens(), CredentialFiles(), LeftSessions(), BusyLines())
 
 
 def build_target(hop: Hop, host: str, port: int, **keys: Any) -> DeliveryTarget:

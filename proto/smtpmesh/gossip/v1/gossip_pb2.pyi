@@ -181,6 +181,7 @@ class Hello(_message.Message):
     HELD_MS_FIELD_NUMBER: _builtins.int
     REST_S_FIELD_NUMBER: _builtins.int
     SENT_AT_FIELD_NUMBER: _builtins.int
+    GRACE_MS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """counts hellos of this session"""
     heard: _builtins.int
@@ -201,6 +202,8 @@ class Hello(_message.Message):
     """on a reserve that the sender does not need: its pause between hellos, if both ends state one"""
     sent_at: _builtins.int
     """Unix seconds of the sender, by which a wrong clock is noticed; 0: not said"""
+    grace_ms: _builtins.int
+    """on a busy line: the sender counts no absence of the receiver for this long after `heard`"""
     def __init__(
         self,
         *,
@@ -214,10 +217,11 @@ class Hello(_message.Message):
         held_ms: _builtins.int = ...,
         rest_s: _builtins.int = ...,
         sent_at: _builtins.int = ...,
+        grace_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heard", b"heard", "held_ms", b"held_ms", "loop_lag_ms", b"loop_lag_ms", "protocol", b"protocol", "records", b"records", "rest_s", b"rest_s", "root", b"root", "sent_at", b"sent_at", "sequence", b"sequence", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grace_ms", b"grace_ms", "heard", b"heard", "held_ms", b"held_ms", "loop_lag_ms", b"loop_lag_ms", "protocol", b"protocol", "records", b"records", "rest_s", b"rest_s", "root", b"root", "sent_at", b"sent_at", "sequence", b"sequence", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from smtp_edge.base.replies.parsing import build_reply
 from smtp_edge.base.runtime.loop_batch import get_loop_batch
-from smtp_edge.core.send.connection.tcp_state import TcpState, hold_back_end, read_tcp_state
+from smtp_edge.core.send.connection.tcp_state import TcpState, hold_back_end, read_round_trip_s, read_tcp_state
 from smtp_edge.reply import TEXT_MAX, Reply
 
 LINE_MAX = 4096
@@ -187,6 +187,9 @@ class ReplyStream(asyncio.Protocol):
 
     def read_tcp_state(self) -> TcpState:
         return read_tcp_state(self._transport.get_extra_info("socket"))
+
+    def read_round_trip_s(self) -> float | None:
+        return read_round_trip_s(self._transport.get_extra_info("socket"))
 
     def write(self, data: bytes) -> None:
         """Send data now. Raises ConnectionLost if the connection is known to be closed."""

@@ -13,6 +13,12 @@ from router.value import value
 
 _TCP_INFO = struct.Struct("2xB21xI92xQ16xII")
 """tcpi_retransmits, tcpi_unacked, tcpi_bytes_acked, tcpi_notsent_bytes and tcpi_min_rtt."""
+_TIMES = struct.Struct("24xI16xI4xII8xI76xI")
+"""tcpi_unacked, tcpi_last_data_sent, tcpi_last_data_recv, tcpi_last_ack_recv, tcpi_rtt and tcpi_min_rtt."""
+ACK_FRESH_MS = 2000
+"""A round trip is a present one if an acknowledgement has come within this time."""
+DATA_FRESH_MS = 8000
+"""Data must also have been sent within this time, because the answer to a keepalive measures nothing."""
 UNSENT_MIN_BYTES = 1500
 """More unsent bytes than this include the end of what was written, even if a last probe sends one more packet."""
 _MIN_TTL_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 21), socket.AF_INET6: (socket.IPPROTO_IPV6, 73)}
@@ -54,6 +60,23 @@ def read_tcp_state(connected: Any) -> TcpState:
     except OSError, struct.error:
         return TcpState()
     return TcpState(retransmissions, packets, acknowledged_bytes, buffered_bytes, round_trip_us / 1e6)
+
+
+def read_round_trip_s(connected: Any) -> float | None:
+    """Return the present round trip of a socket, or None if it has not been measured lately or cannot be read."""
+    if connected is None or not hasattr(socket, "TCP_INFO"):
+        return None
+    try:
+        raw = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TIMES.size)
+        packets, sent_ms, received_ms, acknowledged_ms, average_us, shortest_us = _TIMES.unpack(raw)
+    except OSError, struct.error:
+        return None
+    if acknowledged_ms > ACK_FRESH_MS or sent_ms > DATA_FRESH_MS or not average_us:
+        return None
+    # The average remembers a busy time for long. If only the reply is missing, the last round trip is known as well.
+    awaits_reply = not packets and received_ms > sent_ms
+    last_us = 1000 * (sent_ms - acknowledged_ms) if awaits_reply else average_us
+    return float(max(shortest_us, min(average_us, last_us)) / 1e6)
 
 
 def hold_back_end(connected: Any) -> bool:
