@@ -153,8 +153,12 @@ class State:
 
         `author` is notified if the post is refused. Pass an empty string to notify nobody.
         """
-        statement = "INSERT OR IGNORE INTO held VALUES (?, ?, ?, ?, ?, ?, NULL)"
+        statement = "INSERT OR REPLACE INTO held VALUES (?, ?, ?, ?, ?, ?, NULL)"
         self._run(statement, identity, self._list, author, subject, message_id, self.now)
+
+    def is_held(self, identity: str) -> bool:
+        """Return True if a post waits for an owner's approval."""
+        return self._run("SELECT 1 FROM held WHERE id = ? AND decided_at IS NULL", identity).fetchone() is not None
 
     def decide(self, identity: str) -> Effect | None:
         """Record that an owner has approved or refused the waiting post `identity`.

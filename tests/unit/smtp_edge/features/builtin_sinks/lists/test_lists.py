@@ -28,6 +28,7 @@ from tests.unit.smtp_edge.features.builtin_sinks.lists.expanding import Arrival,
 from tests.unit.smtp_edge.features.builtin_sinks.lists.members import add_members
 
 TALK, OWNER, ANN, BOB, EVE = "talk@l.test", "owner@x.test", "ann@x.test", "bob@x.test", "eve@x.test"
+CONFIRM = r"talk-confirm\+[a-z0-9]+@l\.test"
 
 
 class Village:
@@ -270,11 +271,34 @@ async def test_a_refused_post_counts_as_new_when_it_comes_again(open_village: Ma
     post = b"From: eve@x.test\r\nMessage-ID: <1@x.test>\r\n\r\nhello\r\n"
     await village.world.send(post, EVE, TALK)
     (notice,) = village.take(OWNER)
-    _, refuse = re.findall(r"talk-confirm\+[a-z0-9]+@l\.test", notice.body.decode())
+    _, refuse = re.findall(CONFIRM, notice.body.decode())
     await village.write(OWNER, refuse)
     village.world.take()
     await village.join(ANN, EVE)
     await village.world.send(post, EVE, TALK)
+    assert [one.body for one in village.take(ANN)] == [b"hello\r\n"]
+
+
+@pytest.mark.parametrize("fate", ["refused", "expired", "too many wait"])
+async def test_a_post_that_comes_again_can_be_approved(open_village: Make, monkeypatch, fate: str) -> None:
+    village = await make_of(open_village)
+    await village.join(ANN)
+    post = b"From: eve@x.test\r\nMessage-ID: <1@x.test>\r\n\r\nhello\r\n"
+
+    async def send() -> list[str]:
+        await village.world.send(post, EVE, TALK)
+        return [one for notice in village.take(OWNER) for one in re.findall(CONFIRM, notice.body.decode())]
+
+    with monkeypatch.context() as patch:
+        if fate == "too many wait":
+            patch.setattr(sink_module, "HELD_MAX", 0)
+        addresses = await send()
+    if fate == "refused":
+        await village.write(OWNER, addresses[1])
+    if fate == "expired":
+        village.now += HELD_LIFE_S + DAY_S
+    approve, _ = await send()
+    await village.write(OWNER, approve)
     assert [one.body for one in village.take(ANN)] == [b"hello\r\n"]
 
 
