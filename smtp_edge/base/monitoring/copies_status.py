@@ -23,7 +23,9 @@ STATE_WORDS: dict[str, str] = {
     CopiesState.DATABASE: "waiting mail is in PostgreSQL",
     CopiesState.NO_KEEPER: "no other node has a copy of all waiting mail",
     CopiesState.OFF: "waiting mail has one copy, because queue.copies is 1",
-    CopiesState.FEW_MACHINES: "waiting mail has one copy, because the cluster has fewer than three machines",
+    CopiesState.FEW_MACHINES: (
+        "waiting mail has one copy, because there are fewer than three machines, and no near one has a passive copy"
+    ),
     CopiesState.CLOSED_LINKS: "waiting mail has one copy, because too many links are closed or are reserves",
     CopiesState.MISSING_LINKS: "waiting mail has one copy, because too few direct links between the machines work",
 }
