@@ -11,6 +11,7 @@ from tests.laws.setups import (
     HIDDEN_RATES,
     NODES,
     TAGGED_SENDER,
+    BusyTime,
     Cap,
     Change,
     Fault,
@@ -28,6 +29,8 @@ WIDE_SEED_MIN = 2000
 """Lower seeds draw fewer kinds of mail and faults, so that those in `test_laws.py` keep their set-ups."""
 RESERVE_SEEDS = range(70_000, 80_000)
 """With these seeds, one link of a cluster is a reserve."""
+BUSY_SEEDS = range(80_000, 90_000)
+"""With these seeds, lines have buffers, other people's traffic and changing bandwidths."""
 OVER_AFTER_S = 90
 """The time after the end of a fault from which it may have no effect."""
 MAIL_S = 80
@@ -37,6 +40,8 @@ LONG_FAULT_S = (180, 180, 360, 600)
 BUSY_S = 40
 """The time for which clients submit more mail than the main provider takes, if they do."""
 BANDWIDTHS_MBPS = (2, 5, 20)
+BUFFERS_S = (0.05, 0.15, 0.4)
+"""With longer ones, opening a session alone would take the time that a law allows."""
 ATTACHMENT_S = (0.5, 1.5)
 """The bounds on the time that an attachment needs on the narrowest line."""
 HANG_STAGES = ("greeting", "ehlo", "auth", "mail", "rcpt", "data", *["dot"] * 6)
@@ -328,6 +333,19 @@ def add_lines(pair: Pair, seed: str) -> Pair:
     attachment_bytes = int(min(*uplinks_mbps, peers_mbps) * 1e6 / 8 * rng.uniform(*ATTACHMENT_S))
     lines = Lines(uplinks_mbps, peers_mbps, attachment_bytes, rng.choice([0.05, 0.1]))
     return Pair(replace(pair.base, lines=lines), replace(pair.changed, lines=lines))
+
+
+def add_busy_lines(pair: Pair, seed: str) -> Pair:
+    """Give both set-ups the same lines, with buffers. The uplink of each node is busy or narrower for a while."""
+    pair = add_lines(pair, seed)
+    rng = random.Random(f"busy lines {seed}")
+    busy_times = []
+    for node in NODES:
+        since = rng.randrange(MAIL_S)
+        terms = rng.choice([(0.5, 0, 0), (1, 1, 0), (1, 0, 3)])
+        busy_times.append(BusyTime(node, since, since + rng.randint(10, 40), *terms))
+    lines = replace(pair.base.lines, buffer_s=rng.choice(BUFFERS_S), busy_times=tuple(busy_times))
+    return Pair(*(replace(setup, lines=lines) for setup in pair))
 
 
 def draw_setup(seed: int) -> Setup:

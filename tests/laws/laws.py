@@ -29,11 +29,13 @@ from typing import NamedTuple
 from tests.laws import causes, hard_days, ordinary_days, rates
 from tests.laws.attempts import watch_attempts
 from tests.laws.drawing import (
+    BUSY_SEEDS,
     OVER_AFTER_S,
     RESERVE_SEEDS,
     WIDE_SEED_MIN,
     Drawing,
     Pair,
+    add_busy_lines,
     add_lines,
     add_reserve,
     find_end_of_faults,
@@ -119,7 +121,9 @@ def check(name: str, seed: int, troubles: Sequence[Trouble] = tuple(Trouble)) ->
     if name == "node" and seed % DIRECT_SEEDS == DIRECT_SEEDS - 2:
         draw = Drawing.direct_mesh
     pair = draw(Drawing(f"{name} {seed}", troubles, is_wide=seed >= WIDE_SEED_MIN))
-    if seed >= WIDE_SEED_MIN and seed % LINES_SEEDS == LINES_REMAINDER:
+    if seed in BUSY_SEEDS:
+        pair = add_busy_lines(pair, f"{name} {seed}")
+    elif seed >= WIDE_SEED_MIN and seed % LINES_SEEDS == LINES_REMAINDER:
         pair = add_lines(pair, f"{name} {seed}")
     if seed in RESERVE_SEEDS:
         pair = add_reserve(pair, seed)

@@ -199,6 +199,23 @@ class Interruption:
         return f"at {self.at:g} s, node {self.node} {self.change}"
 
 
+class BusyTime(NamedTuple):
+    """A time in which other people use the uplink of a node, or in which it has less bandwidth."""
+
+    node: str
+    since: int
+    until: int
+    bandwidth_share: float
+    other_uploads: int
+    other_downloads: int
+
+    def __str__(self) -> str:
+        others = f"{self.other_uploads} other uploads and {self.other_downloads} downloads"
+        return (
+            f"from {self.since} s to {self.until} s, {self.node} has {self.bandwidth_share:.0%} of its uplink, {others}"
+        )
+
+
 @dataclass(frozen=True)
 class Lines:
     """The bandwidths of a cluster, and the sizes of its mail."""
@@ -210,11 +227,16 @@ class Lines:
     attachment_bytes: int
     attachment_share: float
     """The part of the mail that has an attachment, apart from codes and news."""
+    buffer_s: float = 0.0
+    """The buffer of each line. With one, sockets have buffers too, and firewalls forget idle connections."""
+    busy_times: tuple[BusyTime, ...] = ()
 
     def __str__(self) -> str:
         uplinks = ", ".join(f"{mbps:g}" for mbps in self.uplinks_mbps)
         attachments = f"{self.attachment_share:.0%} of the mail has {self.attachment_bytes // 1000} kB"
-        return f"lines: {uplinks} Mbit/s to the providers, {self.peers_mbps:g} between nodes; {attachments}"
+        text = f"lines: {uplinks} Mbit/s to the providers, {self.peers_mbps:g} between nodes; {attachments}"
+        buffers = [f"buffers of {self.buffer_s:g} s"] if self.buffer_s else []
+        return "; ".join([text, *buffers, *map(str, self.busy_times)])
 
     def draw_size_bytes(self, message: Message) -> int:
         """Return the size of a message, which is the same in all set-ups that have its stream."""

@@ -3,7 +3,7 @@
     python3 deploy/run.py bench optimum [--seeds 1-12] [--only burst] [--routes 3] [--scale 25 --short] [--late-gossip]
                                         [--no-tiers]
 
-Each seed is a cluster of `lab/layouts.py`, which runs five times. In the first run, clients submit a tenth more than
+Each seed is a cluster of `lab/layouts.py`, which runs several times. In the first run, clients submit a tenth more than
 the cluster can deliver. A phase scores the delivered mail, divided by the most that any routing could have delivered:
 
     calm     nothing has failed yet
@@ -30,6 +30,8 @@ The run `lines` has a cluster of its own, with up to eight relays, whose links a
 no tiers, and a firewall if the seed is even. Its messages have a tenth to four times their mean size.
 
     lines    as `calm`, but in bytes; the optimum does not sort the mail by size, so a router can exceed it
+    busy     the same with buffers of up to a second. Some lines had another bandwidth at first, and some carry other
+             people's traffic. The optimum gives the mail half of a line beside an upload, which a router can exceed
 
 The worst tenth is the mean of the lowest tenth of the seeds. Reply times vary, so a score can exceed 1 slightly. Rate
 limits count in full, although relays keep a margin of 6 %. Mail is stranded if it is still queued after 45 s in which
@@ -65,6 +67,7 @@ STRANDED_S = 45.0
 SLOW_SPEED_MAX = 0.3
 SIZE_FACTORS = (0.1, 0.1, 0.4, 0.4, 1, 4)
 """The sizes in the run `lines`, as multiples of their mean."""
+BUFFERS_S = (0.1, 0.3, 1.0)
 GOOD_SHARE = 0.85
 FAILURES = ("lost", "bounced", "stranded")
 
@@ -192,12 +195,39 @@ def play_mesh(trial: Trial) -> Result:
 
 def play_lines(trial: Trial) -> Result:
     """Overload a cluster that has both narrow lines and hosts with limits."""
+    return _overload_lines(trial, "lines", draw_layout_with_lines(trial.seed, trial.route_count))
+
+
+def play_busy(trial: Trial) -> Result:
+    """Overload the cluster of `play_lines`, whose lines now have buffers, change, and carry other traffic."""
     layout = draw_layout_with_lines(trial.seed, trial.route_count)
+    buffer_s = random.Random(f"buffers {trial.seed}").choice(BUFFERS_S)
+    return _overload_lines(trial, "busy", replace(layout, buffer_s=buffer_s))
+
+
+def _disturb_lines(mesh: Mesh, trial: Trial, layout: Layout) -> None:
+    """Change some lines, so that each leaves the mail the bandwidth of the layout when the score begins to count."""
+    rng = random.Random(f"busy lines {trial.seed}")
+    uplinks_mbps = {(relay, ""): mbps for relay, mbps in layout.uplinks_mbps.items()}
+    for (relay, to), mbps in (*uplinks_mbps.items(), *layout.links_mbps.items()):
+        match rng.choice(["quiet", "quiet", "upload", "download", "change"]):
+            case "upload":
+                mesh.change_line(relay, to=to, bandwidth_mbps=2 * mbps, other_uploads=1)
+            case "download":
+                mesh.change_line(relay, to=to, other_downloads=1)
+            case "change":
+                mesh.change_line(relay, to=to, bandwidth_mbps=mbps * rng.choice([0.25, 4]))
+                mesh.change_line(relay, to=to, bandwidth_mbps=mbps, at=trial.timing.calm[0])
+
+
+def _overload_lines(trial: Trial, phase: str, layout: Layout) -> Result:
     rng = random.Random(f"overload of lines {trial.seed}")
     entries, full_load = _draw_load(layout, rng)
     since = trial.timing.calm[0]
     until = trial.timing.healed[0]
     with _open_mesh(trial, layout) as mesh:
+        if layout.buffer_s:
+            _disturb_lines(mesh, trial, layout)
         supply: dict[tuple[str, str], float] = dict.fromkeys(itertools.product(layout.sites, layout.routes), 0.0)
         for (relay, route), mps in full_load.items():
             for at, factor in _draw_mail(rng, OVERLOAD * mps, until):
@@ -214,7 +244,7 @@ def play_lines(trial: Trial) -> Result:
         delivered_bytes = count_bytes(log.list_arrivals(), since, until)
         rates = f"{delivered_bytes * 8e-6 / (until - since):.1f} of {best_bytes * 8e-6 / (until - since):.1f} Mbit/s"
         remark = f"{layout}; mail of {layout.size_bytes // 1000} kB at {' '.join(entries)}; {rates}"
-        return [Score(trial.seed, "lines", delivered_bytes / best_bytes, remark)], counts
+        return [Score(trial.seed, phase, delivered_bytes / best_bytes, remark)], counts
 
 
 def summarize(scores: Sequence[Score], counts: Counter[str]) -> str:
@@ -246,6 +276,7 @@ def main() -> int:
         "light": play_light,
         "mesh": play_mesh,
         "lines": play_lines,
+        "busy": play_busy,
     }
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seeds", type=parse_seeds, default="1-12", help="one seed, or FIRST-LAST")

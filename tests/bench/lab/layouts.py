@@ -112,6 +112,8 @@ class Layout:
     """The bandwidth from a relay to all its hosts together."""
     size_bytes: int = 0
     """The mean size of a message, by which bandwidths count as messages a second."""
+    buffer_s: float = 0.0
+    """The buffer of each line that has a bandwidth."""
 
     def __str__(self) -> str:
         text = f"{len(self.sites):2} relays, {len(set(self.sites.values()))} sites, {len(self.hosts)} hosts"
@@ -143,12 +145,13 @@ class Layout:
                     mesh.way(relay, name, latency_s=host.latencies_s[relay])
                 elif self.firewall:
                     mesh.separate(relay, name, refuse=self.firewall == "refuses")
+        buffers = {"buffer_s": self.buffer_s} if self.buffer_s else {}
         for relay, bandwidth_mbps in self.uplinks_mbps.items():
-            mesh.uplink(relay, bandwidth_mbps, to=list(self.hosts))
+            mesh.uplink(relay, bandwidth_mbps, to=list(self.hosts), **buffers)
         for here, there in itertools.permutations(self.sites, 2):
             if (here, there) in self.links_s:
                 bandwidth_mbps = self.links_mbps.get((here, there), math.inf)
-                mesh.way(here, there, latency_s=self.links_s[here, there], bandwidth_mbps=bandwidth_mbps)
+                mesh.way(here, there, latency_s=self.links_s[here, there], bandwidth_mbps=bandwidth_mbps, **buffers)
             elif self.firewall:
                 mesh.separate(here, there, refuse=self.firewall == "refuses")
             else:
