@@ -548,7 +548,7 @@ class ModelledClient:
         """Send everything up to the final dot. Returns None on success, and otherwise the result of the attempt."""
         loop = asyncio.get_running_loop()
         if session.idle_since is not None:
-            session.window.rest(loop.time() - session.idle_since, 2 * link.latency_s)
+            session.window.rest(loop.time() - session.idle_since, link.round_trip_s)
         size_bytes = len(job.prefix) + job.data.size_bytes
         passage = Passage(link.lines, server.connection_bandwidth_mbps)
         round_trips = ROUND_TRIPS
