@@ -7,7 +7,7 @@ A line that has just filled up cannot be told from a dead host, because the firs
 either. So when a smart host that has worked is late with that answer, its line is presumed to be busy in these cases:
 
     the line to another smart host is busy, or the lines to all peers are
-    all mail leaves at this node, and another of its smart hosts (the *witness*) is as late in accepting a connection
+    all mail leaves at this node, and all its other smart hosts (the *witnesses*) are as late in accepting a connection
     all mail leaves at this node, and it has no other exit
 
 In the last two the line may be cut instead, but then the mail has nowhere else to go.
@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Set
+from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from typing import NamedTuple
 
 from gossip.round_trips import KEPT_S, Queueing, ShortestTrip
@@ -29,6 +29,8 @@ NEAR_ROUND_TRIP_S = 0.005
 """A host with a shorter round trip lies behind no line that has a long buffer, so none is presumed."""
 PRESUMED_S = 1.0
 """The queueing that is presumed until it is measured. With more, a cut line is reported later."""
+WITNESSES_MAX = 8
+"""Most hosts that are asked at once. Several hosts of one provider may have failed together."""
 ADDRESSES_MAX = 10_000
 """Most addresses whose distance is kept. The table is cleared when full."""
 
@@ -54,7 +56,7 @@ class BusyLines:
         self._contacts: dict[Hop, _Contact] = {}
         self._asking: asyncio.Task[None] | None = None
         self._doubted: set[Hop] = set()
-        """The hosts that are late while the witness is asked."""
+        """The hosts that are late while the witnesses are asked."""
         self._presumed_at: dict[Hop, float] = {}
         self.list_only_exits: Callable[[], Set[Hop]] = frozenset
         """Returns this node's exits if no other node has any, and otherwise none."""
@@ -124,7 +126,7 @@ class BusyLines:
             self.record_queueing(hop, uplink_s or PRESUMED_S, now)
         elif witnesses:
             self._doubted.add(hop)
-            nearest = min(witnesses, key=lambda contact: contact.round_trip_s)
+            nearest = sorted(witnesses, key=lambda contact: contact.round_trip_s)[:WITNESSES_MAX]
             self._asking = self._asking or loop.create_task(self._ask(nearest))
 
     def close(self) -> None:
@@ -138,14 +140,18 @@ class BusyLines:
         to_hosts_s = [queueing_s for hop, queueing_s in measured.items() if hop.kind is HopKind.SMART_HOST]
         return max([min(to_peers_s, default=0.0), *to_hosts_s])
 
-    async def _ask(self, witness: _Contact) -> None:
-        """Presume that the lines of the doubted hosts are busy, unless the witness answers in time."""
-        limit = asyncio.timeout(LATE_S + witness.round_trip_s)
-        with contextlib.suppress(OSError):  # a refusal is an answer too
-            async with limit:
-                await witness.connect()
-        if limit.expired():
+    async def _ask(self, witnesses: Sequence[_Contact]) -> None:
+        """Presume that the lines of the doubted hosts are busy, unless a witness answers in time."""
+        if all(await asyncio.gather(*map(_is_late, witnesses))):
             for hop in self._doubted:
                 self.record_queueing(hop, PRESUMED_S, asyncio.get_running_loop().time())
         self._doubted.clear()
         self._asking = None
+
+
+async def _is_late(witness: _Contact) -> bool:
+    limit = asyncio.timeout(LATE_S + witness.round_trip_s)
+    with contextlib.suppress(OSError):  # a refusal is an answer too
+        async with limit:
+            await witness.connect()
+    return limit.expired()

@@ -18,6 +18,8 @@ from tests.unit.smtp_edge.core.send.silences import Listener
 
 MAIN = Hop(HopKind.SMART_HOST, "main")
 BACKUP = Hop(HopKind.SMART_HOST, "backup")
+TWIN = Hop(HopKind.SMART_HOST, "twin")
+"""A second server of the provider of `MAIN`, which has failed with it."""
 API = Hop(HopKind.SMART_HOST, "api")
 
 
@@ -27,6 +29,7 @@ async def time_connection(only_exits, witness_s, backup_trip_s=0.03, main_trip_s
     lines = BusyLines()
     lines.list_only_exits = lambda: only_exits
     lines.record_connection(MAIN, "a", main_trip_s, asyncio.Event().wait, now())
+    lines.record_connection(TWIN, "c", 0.02, asyncio.Event().wait, now())
     for round_trip_s in (0.03, backup_trip_s):
         lines.record_connection(BACKUP, "b", round_trip_s, lambda: asyncio.sleep(witness_s), now())
     began = now()
@@ -40,6 +43,7 @@ async def time_connection(only_exits, witness_s, backup_trip_s=0.03, main_trip_s
     ("facts", "expected_s"),
     [
         pytest.param(({MAIN, BACKUP}, 0.03), 1, id="the witness answers"),
+        pytest.param(({MAIN, TWIN, BACKUP}, 0.03), 1, id="one of two witnesses answers"),
         pytest.param(({MAIN, BACKUP}, 1.5), 7, id="the witness is late too"),
         pytest.param(({MAIN}, 0.03), 7, id="there is no other exit"),
         pytest.param(({MAIN, API}, 1.5), 1, id="the other exit cannot be asked"),
