@@ -8,9 +8,8 @@ either. So when a smart host that has worked is late with that answer, its line 
 
     the line to another smart host is busy, or the lines to all peers are
     all mail leaves at this node, and all its other smart hosts (the *witnesses*) are as late in accepting a connection
-    all mail leaves at this node, and it has no other exit
 
-In the last two the line may be cut instead, but then the mail has nowhere else to go.
+In the second case the line may be cut instead, but then the mail has nowhere else to go.
 """
 
 import asyncio
@@ -120,10 +119,10 @@ class BusyLines:
             return
         self._presumed_at[hop] = now
         uplink_s = self._estimate_uplink_s(now)
-        exits = self.list_only_exits()
-        witnesses = [self._contacts[other] for other in sorted(exits - {hop}) if other in self._contacts]
-        if uplink_s or exits == {hop}:
-            self.record_queueing(hop, uplink_s or PRESUMED_S, now)
+        others = sorted(self.list_only_exits() - {hop})
+        witnesses = [self._contacts[other] for other in others if other in self._contacts]
+        if uplink_s:
+            self.record_queueing(hop, uplink_s, now)
         elif witnesses:
             self._doubted.add(hop)
             nearest = sorted(witnesses, key=lambda contact: contact.round_trip_s)[:WITNESSES_MAX]

@@ -45,11 +45,11 @@ async def time_connection(only_exits, witness_s, backup_trip_s=0.03, main_trip_s
         pytest.param(({MAIN, BACKUP}, 0.03), 1, id="the witness answers"),
         pytest.param(({MAIN, TWIN, BACKUP}, 0.03), 1, id="one of two witnesses answers"),
         pytest.param(({MAIN, BACKUP}, 1.5), 7, id="the witness is late too"),
-        pytest.param(({MAIN}, 0.03), 7, id="there is no other exit"),
+        pytest.param(({MAIN}, 0.03), 1, id="there is no other exit"),
         pytest.param(({MAIN, API}, 1.5), 1, id="the other exit cannot be asked"),
         pytest.param((set(), 1.5), 1, id="another node has an exit"),
         pytest.param((set(), 1.5, 1.53), 10, id="the line to another host is busy"),
-        pytest.param(({MAIN}, 1.5, 0.03, 0.001), 1, id="the host is in this network"),
+        pytest.param(({MAIN, BACKUP}, 1.5, 0.03, 0.001), 1, id="the host is in this network"),
     ],
 )
 def test_a_late_host_gets_more_time_only_if_its_line_may_be_busy(facts, expected_s):
