@@ -26,14 +26,14 @@ def send_three_typos(site):
         site.send(f"typo@gone{number}.example", at=site.mesh.now + 2 + 10 * number)
 
 
-@pytest.mark.parametrize("seed", [4, 9, 20, *for_release(1, 6, 14, 26, 30)])
+@pytest.mark.parametrize("seed", [4, *for_release(1, 6, 9, 14, 20, 26, 30)])
 def test_an_ordinary_day_is_quiet(seed):
     day = play_ordinary_day(seed)
     assert day.bounced
     assert not day.mistakes, day.describe()
 
 
-@pytest.mark.parametrize(("reply", "is_plain"), [(DENIED, True), (DENIED, False), (UNKNOWN, False)])
+@pytest.mark.parametrize(("reply", "is_plain"), [(DENIED, True), *for_release((DENIED, False), (UNKNOWN, False))])
 def test_typos_that_all_hosts_refuse_are_a_note_until_they_bounce(reply, is_plain):
     with open_site(is_plain=is_plain) as site:
         for host in ("ses",) if is_plain else ("ses", "sendgrid"):

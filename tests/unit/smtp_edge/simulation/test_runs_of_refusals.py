@@ -5,6 +5,7 @@ import pytest
 from smtp_edge.base.monitoring.causes import NOTE, WARNING
 from smtp_edge.simulation import HostReply, Mesh
 from smtp_edge.simulation.mesh import running
+from tests.long_form import for_release
 from tests.support.simulation.on_call import HOUR, MINUTE, PAUSED, open_site
 
 pytestmark = pytest.mark.slow
@@ -72,7 +73,7 @@ def test_delay_warnings_and_notices_neither_resolve_a_fault_nor_confirm_its_refu
         assert site.posts[-1].title.startswith("RESOLVED")
 
 
-@pytest.mark.parametrize("reply", [PAUSED, SPAM, "451 4.3.0 Local error in processing"])
+@pytest.mark.parametrize("reply", [PAUSED, *for_release(SPAM, "451 4.3.0 Local error in processing")])
 def test_a_host_that_gets_only_reports_recovers_by_them(reply):
     with open_site(is_plain=True, has_chat=True) as site:
         site.refuse("ses", reply, **OF_CUSTOMERS)
@@ -183,7 +184,7 @@ def test_a_single_refusal_of_the_account_warns_at_once():
         assert site.titles
 
 
-@pytest.mark.parametrize("reply", [NO_DOMAIN, "452 4.2.2 Mailbox full"])
+@pytest.mark.parametrize("reply", [NO_DOMAIN, *for_release("452 4.2.2 Mailbox full")])
 def test_a_deferred_recipient_is_a_note_while_other_mail_passes_and_after_a_restart(reply):
     with open_site(is_plain=True) as site:
         site.refuse("ses", reply, "rcpt", **OF_CUSTOMERS)
@@ -195,7 +196,7 @@ def test_a_deferred_recipient_is_a_note_while_other_mail_passes_and_after_a_rest
         assert (list_levels(site), site.titles) == ({"mail-waits": NOTE}, [])
 
 
-@pytest.mark.parametrize("reply", [NO_DOMAIN, "452 4.2.2 Mailbox full"])
+@pytest.mark.parametrize("reply", ["452 4.2.2 Mailbox full", *for_release(NO_DOMAIN)])
 def test_several_messages_for_one_deferred_recipient_are_a_note_on_a_quiet_site(reply):
     with open_site(is_plain=True) as site:
         site.refuse("ses", reply, "rcpt", **OF_CUSTOMERS)

@@ -12,7 +12,7 @@ from tests.support.simulation.on_call import HOUR, MINUTE, open_site
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seed", [4, 15, *for_release(1, 12, 16, 17, 19, 23, 30, 34, 38, 47)])
+@pytest.mark.parametrize("seed", [4, *for_release(1, 12, 15, 16, 17, 19, 23, 30, 34, 38, 47)])
 def test_a_drawn_day(seed):
     day = play_application_day(seed)
     assert not day.mistakes, day.describe()

@@ -45,7 +45,7 @@ def test_the_days_have_the_faults_of_the_published_incidents():
     assert INCIDENTS.keys() <= FAULTS.keys()
 
 
-@pytest.mark.parametrize("seed", [17, 18, 19, 22, *for_release(2, 4, 6, 7, 10, 11, 14, 20, 23, 24)])
+@pytest.mark.parametrize("seed", [17, *for_release(2, 4, 6, 7, 10, 11, 14, 18, 19, 20, 22, 23, 24)])
 def test_a_drawn_day(seed):
     day = play_day(seed)
     assert not day.mistakes, day.describe()
