@@ -26,7 +26,7 @@ from smtp_edge.config.providers import Provider
 from smtp_edge.config.routes import lets_clients_relay
 from smtp_edge.config.settings import Settings, SinkSettings, sink_names
 from smtp_edge.config.signing import complete_sinks
-from smtp_edge.features.builtin_sinks.dkim import covers, parse_domains, parse_selector, parse_unsigned
+from smtp_edge.features.builtin_sinks.dkim.sink import covers, parse_domains, parse_selector, parse_unsigned
 from smtp_edge.setup.operator_files import write_file
 from smtp_edge.sinks.engine.rules import parse_rule
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from smtp_edge.base.monitoring.error_text import ExplainedError
 from smtp_edge.config.files.toml_text import format_value
-from smtp_edge.features.builtin_sinks.dkim import parse_domains
+from smtp_edge.features.builtin_sinks.dkim.sink import parse_domains
 from smtp_edge.setup.editing.editor import EditError, Editor
 
 SECTION = """

@@ -37,7 +37,7 @@ BUILT_IN = {
     "authres": "smtp_edge.features.builtin_sinks.authres.sink:AuthRes",
     "clamav": "smtp_edge.features.builtin_sinks.clamav.sink:ClamAV",
     "disclaimer": "smtp_edge.features.builtin_sinks.disclaimer.sink:Disclaimer",
-    "dkim": "smtp_edge.features.builtin_sinks.dkim:DKIM",
+    "dkim": "smtp_edge.features.builtin_sinks.dkim.sink:DKIM",
     "etrn": "smtp_edge.features.builtin_sinks.etrn:ETRN",
     "exec": "smtp_edge.features.builtin_sinks.exec:Exec",
     "header_checks": "smtp_edge.features.builtin_sinks.header_checks:HeaderChecks",

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 
 from smtp_edge.envelope import Client
 from smtp_edge.features.builtin_sinks.authres.sink import AuthRes
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.sinks.testing import Outcome, ask
 from tests.e2e.support import nameservers
 from tests.e2e.support.nameservers import Nameservers

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.features.builtin_sinks.lists.store import Store
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
 from smtp_edge.sinks.testing import ask

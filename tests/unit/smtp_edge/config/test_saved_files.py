@@ -18,7 +18,8 @@ from smtp_edge.config.files.tables import load_table, split_lines
 from smtp_edge.config.files.toml_file import read_toml
 from smtp_edge.config.settings import Settings
 from smtp_edge.config.text_files import read_password
-from smtp_edge.features.builtin_sinks import dkim, srs
+from smtp_edge.features.builtin_sinks import srs
+from smtp_edge.features.builtin_sinks.dkim.keys import load_key
 from smtp_edge.features.builtin_sinks.secret import load_webhook_secrets
 from smtp_edge.features.feedback.webhook import load_credentials
 from smtp_edge.features.notify.urls import load_urls
@@ -120,4 +121,4 @@ def test_certificates_and_keys_are_read_with_a_mark_and_crlf(tmp_path, form):
         file.write_bytes(SAVED[form](file.read_text()))
     add_certificate(create_unverified_context(), certificate, key)
     assert create_client_context(certificate).cert_store_stats()["x509"] == 1
-    assert dkim.load_key(signing_key).private_bytes_raw() == bytes(range(32))
+    assert load_key(signing_key).private_bytes_raw() == bytes(range(32))

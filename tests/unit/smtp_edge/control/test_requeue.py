@@ -14,7 +14,7 @@ from smtp_edge.control.requeue import UNCONFIRMED
 from smtp_edge.core.queue.entry import Claim
 from smtp_edge.core.queue.search.selection import Selection
 from smtp_edge.core.queue.wait import BY_OPERATOR
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Message, Reject, Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain

@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.sinks.message.smime import SmimeIdentity
 from tests.support.parts.dkimpy import is_signed
 

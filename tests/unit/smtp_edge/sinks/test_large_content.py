@@ -14,7 +14,7 @@ from smtp_edge.base.storage.spool import Spool
 from smtp_edge.core.receive.data.receive_memory import ReceiveMemory
 from smtp_edge.core.receive.data.writer import KEPT_BYTES_MAX, MailDataOptions, MailDataWriter
 from smtp_edge.envelope import Client, Envelope, MailData, ReceivedMessage, Recipient
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.features.builtin_sinks.milter.sink import Milter
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain
 from smtp_edge.sinks.engine.session_hooks import SessionHooks

@@ -15,7 +15,7 @@ from gossip.pki.identity import IdentityError, TrustBundle, find_key_file_fault
 from smtp_edge.base.runtime import tls_context
 from smtp_edge.base.runtime.tls_context import add_certificate, create_client_context
 from smtp_edge.core.send.credential_files import CredentialFiles
-from smtp_edge.features.builtin_sinks.dkim import load_key
+from smtp_edge.features.builtin_sinks.dkim.keys import load_key
 from smtp_edge.features.builtin_sinks.mtahooks import MTAHooks
 from smtp_edge.setup.preflight import _warn_authorities
 from smtp_edge.sinks.message.smime import SmimeIdentity

@@ -64,7 +64,7 @@ def run(config: Path, monkeypatch: pytest.MonkeyPatch, rsa_key: rsa.RSAPrivateKe
     """Return a function that runs a command for the node. Keys are not really generated, which would take long."""
     monkeypatch.setattr("smtp_edge.cli.setup.configuration.has_slow_python", lambda: False)
     monkeypatch.setattr("smtp_edge.setup.dkim.generate_private_key", lambda *_: rsa_key)
-    monkeypatch.setattr("smtp_edge.features.builtin_sinks.dkim.load_pem_private_key", lambda *_, **__: rsa_key)
+    monkeypatch.setattr("smtp_edge.features.builtin_sinks.dkim.keys.load_pem_private_key", lambda *_, **__: rsa_key)
     return lambda *words, given=None: CliRunner().invoke(
         cli, [*words, "--config", str(config)], input=given, catch_exceptions=False
     )

@@ -3,7 +3,7 @@
 import pytest
 
 from smtp_edge.config.values.types import parse_added_field
-from smtp_edge.features.builtin_sinks.dkim import SIGNED
+from smtp_edge.features.builtin_sinks.dkim.sink import SIGNED
 
 
 @pytest.mark.parametrize("field", ["X-Set", "X-Set:", "X Set: a", ".X: a", "X: a\r\nBcc: b", "X: ü", "X: " + "a" * 996])

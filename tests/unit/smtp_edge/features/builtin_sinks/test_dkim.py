@@ -20,7 +20,7 @@ from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHashParameters
-from smtp_edge.features.builtin_sinks.dkim import DKIM, feed_all_but_last
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM, LOOP_BYTES_MAX, hash_body
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkError
 from smtp_edge.sinks.engine.loading import load_sinks
@@ -154,26 +154,22 @@ async def test_any_body_verifies(signer: DKIM, rsa_key: rsa.RSAPrivateKey, lines
     assert verifies((await ask(signer, b"From: sue@example.org\r\n\r\n" + body)).content, rsa_key)
 
 
-@pytest.mark.parametrize(("lines", "trips"), [(1, 1), (2500, 1), (9000, 3)])
+@pytest.mark.parametrize(("lines", "trips"), [(1, 0), (2500, 1), (9000, 3)])
 async def test_a_body_is_hashed_in_few_trips_to_a_thread(signer, rsa_key, monkeypatch, lines, trips):
     threads = []
     feed = BodyHash.feed
 
     def record_thread(body_hash, chunk):
-        threads.append(threading.current_thread())
+        if threading.current_thread() is threading.main_thread():
+            assert len(chunk) <= LOOP_BYTES_MAX
+        else:
+            threads.append(threading.current_thread())
         feed(body_hash, chunk)
 
     monkeypatch.setattr(BodyHash, "feed", record_thread)
     signed = await ask(signer, b"From: sue@example.org\r\n\r\n" + (b"x" * 76 + b"\r\n") * lines)
     assert verifies(signed.content, rsa_key)
     assert len(threads) == trips
-    assert threading.current_thread() not in threads
-
-
-async def hash_body(chunks):
-    body_hash = BodyHash(BodyHashParameters(relaxed=True))
-    body_hash.feed(await feed_all_but_last(body_hash, chunks))
-    return body_hash.finish()
 
 
 @given(st.binary(max_size=60), st.integers(1, 7))

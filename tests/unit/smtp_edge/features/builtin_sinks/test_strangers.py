@@ -13,7 +13,7 @@ from smtp_edge.base.smtp.headers.stranger_mark import MARK, is_marked, mark_auth
 from smtp_edge.envelope import HEADER_KEPT_MAX
 from smtp_edge.features.builtin_sinks.authres.results import MethodResult
 from smtp_edge.features.builtin_sinks.authres.sink import AuthRes
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.features.builtin_sinks.header_checks import HeaderChecks
 from smtp_edge.features.builtin_sinks.lists.sink import Lists
 from smtp_edge.features.builtin_sinks.maildir.sink import Maildir

@@ -11,7 +11,7 @@ from smtp_edge.config.sections.listeners import ListenerSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.core.dispatch.schedule import leaving_header
 from smtp_edge.core.receive.policy.relay_policy import RelayPolicy
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import Rewrite
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain

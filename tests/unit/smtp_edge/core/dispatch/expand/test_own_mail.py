@@ -16,7 +16,7 @@ from smtp_edge.core.queue.derive import is_report
 from smtp_edge.core.queue.entry import DeliveryState, RecipientAction, RecipientResult, Submitter
 from smtp_edge.envelope import Envelope, Recipient
 from smtp_edge.features.builtin_sinks.aliases.sink import Aliases
-from smtp_edge.features.builtin_sinks.dkim import DKIM
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.features.builtin_sinks.rewrite import ADDRESS_CLASSES, Rewrite
 from smtp_edge.reply import Reply
 from smtp_edge.sinks.api import Delivery, Expansion, LookupFailed, Mail, Message, Sink

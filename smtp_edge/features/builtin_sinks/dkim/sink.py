@@ -11,7 +11,6 @@ Manual: docs/builtin-sinks.md.
 import base64
 import hashlib
 import hmac
-import math
 import re
 import time
 from collections.abc import AsyncIterable, Callable, Sequence
@@ -19,20 +18,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.asymmetric.padding import PKCS1v15
-from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPrivateNumbers
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
 from router.addresses import canonical_domain, list_suffixes
 from smtp_edge.base.runtime.batched_calls import run_batched
 from smtp_edge.base.smtp.headers.mailboxes import find_author_domain
-from smtp_edge.config.text_files import explain_pem, read_pem
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHashParameters
+from smtp_edge.features.builtin_sinks.dkim.keys import SigningKey, load_key
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.message.fields import Field
-from smtp_edge.sinks.message.new_body import CHUNK_BYTES
 
 SIGNED = (
     *("from", "reply-to", "subject", "to", "cc"),
@@ -48,7 +40,8 @@ SEALED_IF_PRESENT = frozenset(SIGNED[5:12])
 
 The remaining fields of `SIGNED` are never oversigned, because mailing lists add them.
 """
-RSA_BITS_MIN = 1024
+LOOP_BYTES_MAX = 16 * 1024
+"""The most bytes of a body that the event loop hashes itself. More would take longer than a trip to a thread."""
 LINE_MAX = 72
 NAME = "DKIM-Signature"
 MAIL = {"own": ("data", "originate"), "submitted": ("data",), "originated": ("originate",)}
@@ -95,7 +88,7 @@ class DKIM(Sink):
         self._now = now
         self._convert = convert
         self._unsigned = parse_unsigned(unsigned or ())
-        self._key = self.watch_files(lambda: load_key(Path(key)), key)
+        self._key = self.watch_files(lambda: SigningKey(load_key(Path(key))), key)
 
     async def data(self, message: Message) -> None:
         """Sign a submitted message if its From address is in a signing domain or a subdomain."""
@@ -159,32 +152,23 @@ class DKIM(Sink):
         self, message: Message, domain: str, timestamp_s: int, unsigned: frozenset[str]
     ) -> str:
         """Return the value of a message's DKIM-Signature field."""
-        body_hash = BodyHash(BodyHashParameters(relaxed=True))
-        last = await feed_all_but_last(body_hash, message.body())
+        body_hash = await hash_body(message.body())
         chosen = [(name, field) for name, field in choose_fields(message.fields) if name not in unsigned]
-        return await run_batched(partial(self._finish_signature, body_hash, last, chosen, domain, timestamp_s))
-
-    def _finish_signature(
-        self, body_hash: BodyHash, last: bytes, chosen: list[tuple[str, Field | None]], domain: str, timestamp_s: int
-    ) -> str:
-        """Hash the last chunk of a body, and sign. Both release the GIL, so this runs in a thread."""
-        body_hash.feed(last)
         key = self._key.value
-        algorithm = "rsa-sha256" if isinstance(key, RSAPrivateKey) else "ed25519-sha256"
         value = "; ".join(
             (
-                f"v=1; a={algorithm}; c=relaxed/relaxed; d={domain}; s={self._selector}",
+                f"v=1; a={key.algorithm}; c=relaxed/relaxed; d={domain}; s={self._selector}",
                 f"t={timestamp_s}",
                 f"h={':'.join([name for name, _ in chosen])}",
-                f"bh={base64.b64encode(body_hash.finish()).decode()}",
+                f"bh={base64.b64encode(body_hash).decode()}",
                 "b=",
             )
         )
         value = fold(value)
         signed = b"".join([canonical_field(field) for _, field in chosen if field is not None])
         signed += canonical_field(Field(f"{NAME}: {value}\r\n".encode())).removesuffix(b"\r\n")
-        signature = base64.b64encode(sign(key, signed)).decode()
-        return value + fold_tail(signature)
+        signature = await key.sign(hashlib.sha256(signed).digest())
+        return value + fold_tail(base64.b64encode(signature).decode())
 
 
 def parse_domains(given: object) -> tuple[str, ...]:
@@ -217,46 +201,6 @@ def covers(domain: str, name: str) -> bool:
     return name == domain or name.endswith(f".{domain}")
 
 
-def load_key(path: Path) -> RSAPrivateKey | Ed25519PrivateKey:
-    """Load a private key. Raises ValueError or OSError."""
-    try:
-        key = load_pem_private_key(read_pem(path), password=None, unsafe_skip_rsa_key_validation=True)
-        if isinstance(key, RSAPrivateKey):
-            _check_numbers(key.private_numbers())
-    except (ValueError, TypeError) as error:
-        raise ValueError(f"{path} {explain_pem(path) or 'is not an unencrypted private key in PEM format'}") from error
-    if not isinstance(key, RSAPrivateKey | Ed25519PrivateKey):
-        raise ValueError(f"{path} is neither an RSA nor an Ed25519 key")
-    if isinstance(key, RSAPrivateKey) and key.key_size < RSA_BITS_MIN:
-        raise ValueError(
-            f"{path} has {key.key_size} bits; verifiers require at least {RSA_BITS_MIN}, and 2048 is usual"
-        )
-    return key
-
-
-def _check_numbers(numbers: RSAPrivateNumbers) -> None:
-    """Raise ValueError unless the parts of a key fit together (RFC 8017 section 3.2), which finds any damage.
-
-    The library's own check also tests the primes, and takes a tenth of a second for each key.
-    """
-    p = numbers.p
-    q = numbers.q
-    public = numbers.public_numbers
-    if min(p, q) < 3 or p * q != public.n:
-        raise ValueError("the factors do not give the modulus")
-    if public.e * numbers.d % math.lcm(p - 1, q - 1) != 1:
-        raise ValueError("the exponents do not fit")
-    if (numbers.dmp1, numbers.dmq1, numbers.iqmp) != (numbers.d % (p - 1), numbers.d % (q - 1), pow(q, -1, p)):
-        raise ValueError("the coefficients do not fit")
-
-
-def sign(key: RSAPrivateKey | Ed25519PrivateKey, signed: bytes) -> bytes:
-    """Return the signature of canonical header fields."""
-    if isinstance(key, RSAPrivateKey):
-        return key.sign(signed, PKCS1v15(), hashes.SHA256())
-    return key.sign(hashlib.sha256(signed).digest())
-
-
 def choose_fields(fields: Sequence[Field]) -> list[tuple[str, Field | None]]:
     """Return the names and header fields to sign, each name from the bottom up (RFC 6376 section 5.4.2).
 
@@ -280,18 +224,17 @@ def canonical_field(field: Field) -> bytes:
     return name.rstrip(b" \t").lower() + b":" + b" ".join(filter(None, words)) + b"\r\n"
 
 
-async def feed_all_but_last(body_hash: BodyHash, chunks: AsyncIterable[bytes]) -> bytes:
-    """Hash a body in a thread, and return its last chunk, which shares a trip to the thread with the signature.
-
-    Short chunks are joined, because a body's final line end arrives by itself, and would cost small mail a second trip.
-    """
-    last = b""
+async def hash_body(chunks: AsyncIterable[bytes]) -> bytes:
+    """Return the hash of a body in relaxed canonical form. All but a short rest is hashed in a thread."""
+    body_hash = BodyHash(BodyHashParameters(relaxed=True))
+    rest = b""
     async for chunk in chunks:
-        if len(last) + len(chunk) > CHUNK_BYTES:
-            await run_batched(partial(body_hash.feed, last))
-            last = b""
-        last += chunk
-    return last
+        rest += chunk
+        if len(rest) > LOOP_BYTES_MAX:
+            await run_batched(partial(body_hash.feed, rest))
+            rest = b""
+    body_hash.feed(rest)
+    return body_hash.finish()
 
 
 def fold(value: str) -> str:

@@ -1,0 +1,1 @@
+"""The `dkim` sink, which signs mail."""
