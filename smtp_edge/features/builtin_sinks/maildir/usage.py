@@ -17,6 +17,8 @@ FILES_PER_DELIVERY = 10
 """A mailbox is measured again after one delivery for so many of its files. With more, that costs more time."""
 TRUSTED_S = 60.0
 """It is also measured again after this time."""
+ROOM_SHARE = 0.1
+"""It is also measured again once this share of its room is used. Other nodes and workers may be using the same room."""
 SETTLED_NS = 2 * 10**9
 """A directory that has changed more recently may change again without getting another time."""
 
@@ -37,6 +39,7 @@ class Usage:
         self._mailbox = mailbox
         self._parts: dict[Path, _Part] = {}
         self._used_bytes = 0
+        self._measured_bytes = 0
         self._deliveries_left = 0
         self._trusted_until = 0.0
         self._lock = threading.Lock()
@@ -45,7 +48,8 @@ class Usage:
         """Count a message and return True if it fits into the quota. Raises OSError."""
         with self._lock:
             is_trusted = self._deliveries_left > 0 and time.monotonic() < self._trusted_until
-            if not is_trusted or self._used_bytes + size_bytes > quota_bytes:
+            trusted_bytes = self._measured_bytes + ROOM_SHARE * (quota_bytes - self._measured_bytes)
+            if not is_trusted or self._used_bytes + size_bytes > trusted_bytes:
                 self._measure()
             if self._used_bytes + size_bytes > quota_bytes:
                 return False
@@ -58,7 +62,8 @@ class Usage:
         folders = [mailbox, *(mailbox / name for name in list_names(mailbox) if name[:1] == "." and name.strip("."))]
         paths = [folder / name for folder in folders for name in ("new", "cur")]
         self._parts = {path: _measure_part(path, self._parts.get(path)) for path in paths}
-        self._used_bytes = sum(part.size_bytes for part in self._parts.values())
+        self._measured_bytes = sum(part.size_bytes for part in self._parts.values())
+        self._used_bytes = self._measured_bytes
         self._deliveries_left = sum(part.file_count for part in self._parts.values()) // FILES_PER_DELIVERY
         self._trusted_until = time.monotonic() + TRUSTED_S
 

@@ -320,6 +320,21 @@ async def test_new_mail_does_not_read_the_mailbox(shelf, monkeypatch, quota_byte
     assert listed == []
 
 
+@pytest.mark.parametrize("turn_length", [1, 3, 20])
+def test_writers_that_share_a_mailbox_hardly_exceed_its_quota(tmp_path, turn_length):
+    (tmp_path / "new").mkdir()
+    for number in range(200):
+        (tmp_path / "new" / str(number)).touch()
+    writers = [Usage(tmp_path), Usage(tmp_path)]
+    stored = 0
+    turns = [usage for usage in writers * 20 for _ in range(turn_length)]
+    for usage in [*writers, *turns[:40]]:
+        if usage.admit(100, 2000):
+            stored += 1
+            (tmp_path / "new" / f"mail{stored}").write_bytes(b"x" * 100)
+    assert 20 <= stored <= 22
+
+
 def test_usage_counts_own_mail_between_measurements_and_refuses_only_after_a_new_one(tmp_path):
     (tmp_path / "cur").mkdir()
     for number in range(100):
