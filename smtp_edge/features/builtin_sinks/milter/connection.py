@@ -1,7 +1,10 @@
 """Connects to a milter and exchanges packets with it. The caller must set a timeout."""
 
 import asyncio
+import contextlib
+import math
 import re
+from collections.abc import Iterator
 
 from smtp_edge.base.runtime.outside_server import Address
 from smtp_edge.config.values.endpoints import check_host
@@ -13,6 +16,10 @@ IDLE_S = 1.0
 """How long a connection waits for its client's next message. With more, filters keep more idle threads."""
 IDLE_MAX = 50
 """Most connections that wait so."""
+BUSY_S = 0.1
+"""A filter that needs this long to answer a new connection may be waiting for the end of an idle one."""
+UNKEPT_S = 10.0
+"""No connection to such a filter is kept for this time."""
 UNSENT_BYTES_MAX = 32 * 1024
 _INET = re.compile(r"inet6?:(?:(?P<port>\d{1,5})@(?P<host>.+)|(?P<first>.+):(?P<last>\d{1,5}))")
 
@@ -88,6 +95,7 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._idle: dict[Client, tuple[MilterConnection, asyncio.TimerHandle]] = {}
+        self._unkept_until = -math.inf
 
     def take(self, client: Client) -> MilterConnection | None:
         """Remove and return the connection on which the filter has been told of a client, if that is still open."""
@@ -102,15 +110,30 @@ class IdleConnections:
 
     def keep(self, client: Client, connection: MilterConnection) -> None:
         """Keep a connection whose message has ended. A client without a port cannot be told from others."""
-        if not client.port or client in self._idle or len(self._idle) >= IDLE_MAX:
+        loop = asyncio.get_running_loop()
+        has_room = len(self._idle) < IDLE_MAX and loop.time() >= self._unkept_until
+        if not client.port or client in self._idle or not has_room:
             connection.quit()
             return
-        self._idle[client] = connection, asyncio.get_running_loop().call_later(IDLE_S, self._end, client)
+        self._idle[client] = connection, loop.call_later(IDLE_S, self._end, client)
+
+    @contextlib.contextmanager
+    def giving_way(self) -> Iterator[None]:
+        """End the idle connections if the block takes `BUSY_S`, because a filter may serve only a few at a time."""
+        timer = asyncio.get_running_loop().call_later(BUSY_S, self._give_way)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def close(self) -> None:
         """End all sessions."""
         for client in list(self._idle):
             self._end(client)
+
+    def _give_way(self) -> None:
+        self._unkept_until = asyncio.get_running_loop().time() + UNKEPT_S
+        self.close()
 
     def _end(self, client: Client) -> None:
         if connection := self.take(client):

@@ -129,7 +129,8 @@ class Milter(Sink):
         connection = self._idle.take(client) or MilterConnection(*await self._server.open_stream(self._address))
         session = MilterSession(connection, new_body)
         try:
-            await session.negotiate()
+            with self._idle.giving_way():
+                await session.negotiate()
             yield session
         except BaseException:
             connection.abort()

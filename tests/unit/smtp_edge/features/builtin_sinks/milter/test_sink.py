@@ -23,7 +23,7 @@ from smtp_edge.sinks.engine.loading import load_sinks
 from smtp_edge.sinks.message.message import Content, Headers, Message
 from smtp_edge.sinks.testing import FakeNode, Outcome, ask
 from tests.unit.smtp_edge.features.builtin_sinks.milter.builders import milter, packet
-from tests.waiting import until
+from tests.waiting import LIMIT_S, until
 
 MAIL = b"Received: x\r\nSubject:  two\r\n blanks\r\n\r\nhello\r\n.dot\r\n"
 CLIENT = Client(
@@ -112,6 +112,24 @@ async def test_a_filter_that_has_closed_its_idle_connection_gets_a_new_one() -> 
         await screen(sink, CLIENT)
         await sink.stop()
     assert len(filter_.sessions) == 2
+
+
+async def test_no_session_waits_for_an_idle_connection_to_a_filter_that_serves_one_at_a_time(monkeypatch) -> None:
+    monkeypatch.setattr("smtp_edge.features.builtin_sinks.milter.connection.IDLE_S", 2 * LIMIT_S)
+    turn = asyncio.Lock()
+    serve = Filter.serve
+
+    async def serve_in_turn(*arguments) -> None:
+        async with turn:
+            await serve(*arguments)
+
+    monkeypatch.setattr(Filter, "serve", serve_in_turn)
+    async with filter_of() as (filter_, address), asyncio.timeout(LIMIT_S):
+        sink = milter(address)
+        await screen(sink, CLIENT)
+        await asyncio.gather(*(screen(sink, replace(CLIENT, port=port)) for port in (1, 2, 3)))
+        await sink.stop()
+    assert len(filter_.sessions) == 4
 
 
 async def test_a_filter_gets_every_step_in_order() -> None:
