@@ -26,6 +26,7 @@ SETTINGS = """
 use = "dkim"
 priority = 32767
 on_failure = "accept"
+timeout = "4s"
 with = {{ domain = "demo.test", selector = "mesh", key = "{folder}/key.pem" }}
 """
 CLIENTS = 4

@@ -13,6 +13,7 @@ import pickle
 import socket
 import sys
 from asyncio.subprocess import DEVNULL
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
@@ -28,8 +29,10 @@ log = structlog.get_logger()
 COMMAND = (sys.executable, "-I" if sys.flags.isolated else "-P", "-m", f"{__package__}.signing")
 START_S = 60.0
 """The time limit for the child's start. No mail waits for that."""
-ANSWER_S = 2.0
-"""The time limit for `CALLS_MAX` signatures, which take milliseconds. A child that hangs delays mail for this long."""
+PATIENCE_S = 0.1
+"""How long mail waits for a child that gives no answer. With more, a sink's short `timeout` could end first."""
+ANSWER_S = 5.0
+"""A child that gives no answer for this long is killed."""
 PAUSE_S = 30.0
 """The time between a failure and the next child."""
 
@@ -56,7 +59,7 @@ class SigningProcess:
 
     async def sign(self, der: bytes, digest: bytes, signature_bytes: int) -> bytes | None:
         """Return the signature of a digest with a key in DER format, or None if the child is not ready or fails."""
-        if self._connection is None:
+        if self._connection is None or self._connection.is_stalled:
             self._is_wanted.set()
             return None
         answer: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
@@ -93,31 +96,42 @@ class _Connection:
         self._reader = reader
         self._writer = writer
         self.requests = Batch(self._send)
-        self._sent: asyncio.Queue[Sequence[_Request]] = asyncio.Queue()
+        self.is_stalled = False
+        """True while an answer is overdue."""
+        self._sent: deque[Sequence[_Request]] = deque()
+        self._sent_count = asyncio.Semaphore(0)
 
     async def serve(self) -> None:
-        """Pass on the child's answers until it fails. Then answer all open requests with None, and raise the error."""
-        unanswered: list[_Request] = []
+        """Pass on the child's answers until it fails. Raises OSError or EOFError."""
         try:
-            while True:
-                unanswered = list(await self._sent.get())
-                await self._read_answers(unanswered)
+            while await self._sent_count.acquire():
+                await self._read_answers(self._sent[0])
+                self._sent.popleft()
+                self.is_stalled = False
         finally:
-            self.requests.flush()
-            while not self._sent.empty():
-                unanswered += self._sent.get_nowait()
-            for request in unanswered:
-                request.end(None)
+            self._return_all()
 
     async def _read_answers(self, group: Sequence[_Request]) -> None:
-        async with asyncio.timeout(ANSWER_S):
-            for request in group:
-                request.end(await self._reader.readexactly(request.signature_bytes))
+        stall = asyncio.get_running_loop().call_later(PATIENCE_S, self._return_all)
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                for request in group:
+                    request.end(await self._reader.readexactly(request.signature_bytes))
+        finally:
+            stall.cancel()
+
+    def _return_all(self) -> None:
+        """Let the callers of all open requests sign by themselves."""
+        self.is_stalled = True
+        self.requests.flush()
+        for request in itertools.chain.from_iterable(self._sent):
+            request.end(None)
 
     def _send(self, requests: Sequence[_Request]) -> None:
         """Send requests in groups. The callers of a group resume together, and so share a commit."""
         for group in itertools.batched(requests, CALLS_MAX, strict=False):
-            self._sent.put_nowait(group)
+            self._sent.append(group)
+            self._sent_count.release()
             if not self._writer.is_closing():
                 self._writer.write(pickle.dumps([(request.der, request.digest) for request in group]))
 

@@ -62,7 +62,8 @@ async def signer(tmp_path, monkeypatch):
 
     monkeypatch.setattr(keys, "sign_digest", count)
     monkeypatch.setattr(signing_process, "running", record)
-    monkeypatch.setattr(signing_process, "ANSWER_S", LIMIT_S)
+    monkeypatch.setattr(signing_process, "PATIENCE_S", LIMIT_S)
+    monkeypatch.setattr(signing_process, "ANSWER_S", 2 * LIMIT_S)
     monkeypatch.setattr(signing_process, "PAUSE_S", 0.01)
     task = asyncio.create_task(signing_process.SIGNING_PROCESS.run())
     await asyncio.sleep(0)
@@ -116,6 +117,17 @@ async def test_no_mail_waits_for_a_child_that_does_not_start(signer, monkeypatch
     monkeypatch.setattr(signing_process, "COMMAND", command)
     assert await signer.send(3) == 3
     assert await signer.send(3) == 3
+
+
+async def test_mail_passes_a_stalled_child_which_signs_again_when_it_is_back(signer, monkeypatch):
+    child = await signer.wait_for_child()
+    os.kill(child.pid, signal.SIGSTOP)
+    with monkeypatch.context() as patch:
+        patch.setattr(signing_process, "PATIENCE_S", 0.01)
+        assert await signer.send(20) == 20
+    assert await signer.send(3) == 3
+    os.kill(child.pid, signal.SIGCONT)
+    assert await signer.wait_for_child() is child
 
 
 async def test_a_caller_that_gives_up_does_not_shift_the_answers_of_others(signer):
