@@ -22,6 +22,8 @@ BUSY = 16
 """After a batch with more records than this, the pause is longer, so that more records are sent together."""
 SENT_KEPT = 16
 """How many send times of hellos are kept, for measuring the round trip."""
+CLOCK_TRIP_MAX_S = 10.0
+"""After a longer round trip, a hello tells nothing of the peer's clock. It may have waited for a frozen node."""
 
 
 @dataclass(slots=True)
@@ -75,6 +77,8 @@ class GossipSession:
     sent_at: dict[int, float] = field(default_factory=dict)
     """When each of the last few hellos was sent, by sequence number, for measuring the round-trip time."""
     round_trip_s: float | None = None
+    clock_offset_s: float | None = None
+    """The peer's wall clock minus this node's monotonic one."""
     restarted_at: float = float("-inf")
     """When the timeouts were last restarted. The round trip of an earlier hello shows no queueing."""
     heard_back: int = 0
@@ -183,15 +187,15 @@ class GossipSession:
         trip_s = max(0.0, now - sent_at - hello.held_ms / 1000)
         before = self.round_trip_s
         self.round_trip_s = trip_s if before is None else before + (trip_s - before) / 8
+        if hello.sent_at and trip_s <= CLOCK_TRIP_MAX_S:
+            self.clock_offset_s = hello.sent_at - now
         queueing_s = self.line.shortest.record(trip_s, now)
         if sent_at >= self.restarted_at:
             self.line.queueing.record(queueing_s - hello.lag_ms / 1000, now)
 
     def measure_clock_ahead_s(self, now: float, wall: int) -> float | None:
         """Return how far the peer's clock is ahead of this node's, to some seconds; None if it has not said."""
-        if self.hello is None or not self.hello.sent_at:
-            return None
-        return self.hello.sent_at + now - self.hello_at - wall
+        return None if self.clock_offset_s is None else self.clock_offset_s + now - wall
 
     def two_way(self) -> bool:
         """Return True if the session works in both directions, that is, the peer also receives this node's frames."""

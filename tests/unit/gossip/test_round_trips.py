@@ -52,6 +52,14 @@ def greet(sender: GossipSession, receiver: GossipSession, now: float, delay_s: f
     return hello
 
 
+@pytest.mark.parametrize(("delay_s", "ahead_s"), [(0, 300), (72, None)])
+def test_a_hello_that_has_waited_tells_nothing_of_the_peers_clock(delay_s, ahead_s):
+    own, peer = build_session(), build_session()
+    greet(own, peer, 0, 0)
+    own.record_hello(peer.next_hello(0, 0, 1, lag_ms=0, wanted=True, wall=1301), 1 + delay_s)
+    assert own.measure_clock_ahead_s(100, 1100) == ahead_s
+
+
 def test_a_lease_never_has_more_grace_than_the_peer_has_promised():
     rng = random.Random(1)
     owner, voter = build_session(), build_session()
