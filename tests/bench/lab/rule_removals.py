@@ -312,7 +312,7 @@ REMOVALS = {
     "last connection": Removal(
         scenarios.domain_hangs_at_small_host,
         "mean delay",
-        Patch(MeasuredLink._spares_last_connection, "return is_crowded and", "return False and"),
+        Patch(MeasuredLink._spares_other_mail, "return is_crowded and", "return False and"),
     ),
     "freed connection": Removal(
         scenarios.dead_sessions_fill_host,
