@@ -150,7 +150,7 @@ class Relay:
 
     def loop_s(self) -> float:
         """Return the processor seconds of the main threads, in which a node runs its event loops."""
-        return sum(main_thread_s(pid) for pid in self.processes())
+        return sum(main_thread_s(pid) for pid in self.processes() if not _is_signing_process(pid))
 
     def memory_mb(self) -> float:
         """Resident, of all processes; shared pages count for each."""
@@ -196,6 +196,12 @@ def write_pem(path: Path) -> Path:
     """A certificate for localhost that nobody has to trust, and its key, both of P-256; readable for its owner only."""
     path.touch(mode=0o600)
     return issue("localhost", names=("localhost",)).write(path)
+
+
+def _is_signing_process(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return b"dkim.signing" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    return False
 
 
 def _read_kib(pid: int, label: str) -> int:
