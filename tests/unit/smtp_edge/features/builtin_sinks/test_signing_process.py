@@ -15,7 +15,7 @@ from smtp_edge.features.builtin_sinks.dkim import keys, signing_process
 from smtp_edge.features.builtin_sinks.dkim.sink import DKIM
 from smtp_edge.sinks.testing import ask
 from tests.unit.smtp_edge.features.builtin_sinks.dkim_keys import verifies, write
-from tests.waiting import LIMIT_S
+from tests.waiting import LIMIT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +105,8 @@ async def test_mail_is_signed_while_a_failed_child_is_replaced(signer, monkeypat
     with monkeypatch.context() as patch, capture_logs() as logs:
         patch.setattr(signing_process, "ANSWER_S", answer_s)
         assert await signer.send(20) > 0
-        await first.wait()
+        await until(lambda: logs)
+    assert first.returncode is not None
     assert await signer.wait_for_child() is not first
     assert await signer.send(20) == 0
     assert logs[0]["event"] == "dkim.process_failed"
