@@ -19,7 +19,7 @@ PROCESS_BITS_MAX = 2048
 
 
 class SigningKey:
-    """A private key, which signs without blocking the event loop."""
+    """A private key that signs digests."""
 
     def __init__(self, key: PrivateKey) -> None:
         self._key = key
@@ -28,12 +28,16 @@ class SigningKey:
         """The value of a signature's tag `a=`."""
 
     async def sign(self, digest: bytes) -> bytes:
-        """Return the signature of a SHA-256 digest."""
+        """Return the signature of a SHA-256 digest, without blocking the event loop."""
         key = self._key
         signature = None
         if isinstance(key, RSAPrivateKey) and key.key_size <= PROCESS_BITS_MAX:
             signature = await SIGNING_PROCESS.sign(self._der, digest, math.ceil(key.key_size / 8))
-        return signature or await run_batched(partial(sign_digest, key, digest))
+        return signature or await run_batched(partial(self.sign_blocking, digest))
+
+    def sign_blocking(self, digest: bytes) -> bytes:
+        """Return the same signature as `sign`, but make it in the calling thread."""
+        return sign_digest(self._key, digest)
 
 
 def load_key(path: Path) -> PrivateKey:

@@ -25,6 +25,7 @@ from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHas
 from smtp_edge.features.builtin_sinks.dkim.keys import SigningKey, load_key
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.message.fields import Field
+from smtp_edge.sinks.message.new_body import CHUNK_BYTES
 
 SIGNED = (
     *("from", "reply-to", "subject", "to", "cc"),
@@ -152,23 +153,42 @@ class DKIM(Sink):
         self, message: Message, domain: str, timestamp_s: int, unsigned: frozenset[str]
     ) -> str:
         """Return the value of a message's DKIM-Signature field."""
-        body_hash = await hash_body(message.body())
+        body_hash = BodyHash(BodyHashParameters(relaxed=True))
+        last = await feed_all_but_last(body_hash, message.body())
         chosen = [(name, field) for name, field in choose_fields(message.fields) if name not in unsigned]
         key = self._key.value
+        prepare = partial(self._prepare_signature, key.algorithm, body_hash, last, chosen, domain, timestamp_s)
+        if len(last) > LOOP_BYTES_MAX:  # the hash needs a thread, and a trip to the child process would be a second one
+            value, signature = await run_batched(partial(_sign_in_thread, key, prepare))
+        else:
+            value, digest = prepare()
+            signature = await key.sign(digest)
+        return value + fold_tail(base64.b64encode(signature).decode())
+
+    def _prepare_signature(
+        self,
+        algorithm: str,
+        body_hash: BodyHash,
+        last: bytes,
+        chosen: list[tuple[str, Field | None]],
+        domain: str,
+        timestamp_s: int,
+    ) -> tuple[str, bytes]:
+        """Hash the last chunk of a body. Return the field's value without the signature, and the digest to sign."""
+        body_hash.feed(last)
         value = "; ".join(
             (
-                f"v=1; a={key.algorithm}; c=relaxed/relaxed; d={domain}; s={self._selector}",
+                f"v=1; a={algorithm}; c=relaxed/relaxed; d={domain}; s={self._selector}",
                 f"t={timestamp_s}",
                 f"h={':'.join([name for name, _ in chosen])}",
-                f"bh={base64.b64encode(body_hash).decode()}",
+                f"bh={base64.b64encode(body_hash.finish()).decode()}",
                 "b=",
             )
         )
         value = fold(value)
         signed = b"".join([canonical_field(field) for _, field in chosen if field is not None])
         signed += canonical_field(Field(f"{NAME}: {value}\r\n".encode())).removesuffix(b"\r\n")
-        signature = await key.sign(hashlib.sha256(signed).digest())
-        return value + fold_tail(base64.b64encode(signature).decode())
+        return value, hashlib.sha256(signed).digest()
 
 
 def parse_domains(given: object) -> tuple[str, ...]:
@@ -224,17 +244,23 @@ def canonical_field(field: Field) -> bytes:
     return name.rstrip(b" \t").lower() + b":" + b" ".join(filter(None, words)) + b"\r\n"
 
 
-async def hash_body(chunks: AsyncIterable[bytes]) -> bytes:
-    """Return the hash of a body in relaxed canonical form. All but a short rest is hashed in a thread."""
-    body_hash = BodyHash(BodyHashParameters(relaxed=True))
-    rest = b""
+async def feed_all_but_last(body_hash: BodyHash, chunks: AsyncIterable[bytes]) -> bytes:
+    """Hash a body in a thread, and return its last chunk, which is hashed together with the header.
+
+    Short chunks are joined, because a body's final line end arrives by itself, and would cost a further trip.
+    """
+    last = b""
     async for chunk in chunks:
-        rest += chunk
-        if len(rest) > LOOP_BYTES_MAX:
-            await run_batched(partial(body_hash.feed, rest))
-            rest = b""
-    body_hash.feed(rest)
-    return body_hash.finish()
+        if len(last) + len(chunk) > CHUNK_BYTES:
+            await run_batched(partial(body_hash.feed, last))
+            last = b""
+        last += chunk
+    return last
+
+
+def _sign_in_thread(key: SigningKey, prepare: Callable[[], tuple[str, bytes]]) -> tuple[str, bytes]:
+    value, digest = prepare()
+    return value, key.sign_blocking(digest)
 
 
 def fold(value: str) -> str:

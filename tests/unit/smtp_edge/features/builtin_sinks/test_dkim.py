@@ -20,7 +20,7 @@ from smtp_edge.config.settings import SinkSettings
 from smtp_edge.config.values.section import parse_section
 from smtp_edge.envelope import Envelope, MailData, Recipient
 from smtp_edge.features.builtin_sinks.authres.body_hash import BodyHash, BodyHashParameters
-from smtp_edge.features.builtin_sinks.dkim.sink import DKIM, LOOP_BYTES_MAX, hash_body
+from smtp_edge.features.builtin_sinks.dkim.sink import DKIM, LOOP_BYTES_MAX, feed_all_but_last
 from smtp_edge.sinks.api import Message, Sink
 from smtp_edge.sinks.engine.chain import ConfiguredSink, SinkChain, SinkError
 from smtp_edge.sinks.engine.loading import load_sinks
@@ -170,6 +170,12 @@ async def test_a_body_is_hashed_in_few_trips_to_a_thread(signer, rsa_key, monkey
     signed = await ask(signer, b"From: sue@example.org\r\n\r\n" + (b"x" * 76 + b"\r\n") * lines)
     assert verifies(signed.content, rsa_key)
     assert len(threads) == trips
+
+
+async def hash_body(chunks):
+    body_hash = BodyHash(BodyHashParameters(relaxed=True))
+    body_hash.feed(await feed_all_but_last(body_hash, chunks))
+    return body_hash.finish()
 
 
 @given(st.binary(max_size=60), st.integers(1, 7))

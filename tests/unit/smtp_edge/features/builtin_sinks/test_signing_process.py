@@ -131,6 +131,14 @@ async def test_mail_passes_a_stalled_child_which_signs_again_when_it_is_back(sig
     assert await signer.wait_for_child() is child
 
 
+async def test_the_thread_that_hashes_a_long_body_also_signs(signer):
+    await signer.wait_for_child()
+    before = signer.threaded
+    outcome = await ask(signer.sink, b"From: sue@example.org\r\n\r\n" + b"a line\r\n" * 5000)
+    assert verifies(outcome.content, KEY)
+    assert signer.threaded == before + 1
+
+
 async def test_a_caller_that_gives_up_does_not_shift_the_answers_of_others(signer):
     child = await signer.wait_for_child()
     os.kill(child.pid, signal.SIGSTOP)
