@@ -45,8 +45,13 @@ class Disk:
         Path(f"/sys/fs/ext4/{device}/trigger_fs_error").write_text("a test")
 
     def mend(self) -> None:
-        """Unmounted, checked, mounted."""
+        """Unmount the image, and check and mount a copy of it.
+
+        A mount namespace that another test has made meanwhile keeps the failed file system alive, and the kernel would
+        give the same image that one again.
+        """
         run("umount", str(self.path))
+        self._image = self._image.copy(self._image.with_suffix(".mended"))
         subprocess.run(["e2fsck", "-p", str(self._image)], capture_output=True, check=False)  # 1: it was mended
         self.mount()
 
