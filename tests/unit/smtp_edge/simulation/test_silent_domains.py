@@ -27,6 +27,17 @@ def test_a_session_that_its_message_has_left_gives_way_to_other_mail(mesh):
     assert mesh.run(19).queued == 0
 
 
+def test_a_silent_domains_other_sessions_give_up_their_slots_when_it_is_noticed(mesh):
+    declare(mesh)
+    mesh.relay("a", ["main"])
+    mesh.load("a", 10, since=1, until=7, even=True)
+    for at in (8, 8.1, 9, 9.1, 9.2, 9.3):
+        mesh.send("a", "report@customer.example", at=at)
+    mesh.send("a", "hello@example.org", at=8.2)
+    mesh.send("a", "reset@example.org", at=13)
+    assert mesh.run(14.4).queued == 6
+
+
 def measure_resets_s(mesh, name, since=23):
     """Send password resets to another domain, and return the longest delay."""
     mesh.load(name, 0.25, since=since, until=since + 25, even=True)
