@@ -28,7 +28,7 @@ DOMAINS_ADVERTISED_MAX = 100
 DIVERTED_S = 2.0
 """For this long after a *diverted* message has waited, its class advertises no waiting mail.
 
-Some exit refuses diverted mail. A peer's ordinary mail could use that exit, so it would not have to wait.
+An exit of this node refuses diverted mail. A peer's ordinary mail could use that exit, so it would not have to wait.
 """
 GOSSIP_LAG_S = 5.0
 """A peer's advertisement is taken to be newer than a reply of that peer which is this old."""
@@ -140,7 +140,7 @@ class Backlogs:
                 ingress_mmps=round(1000 * ingress_mps.get(class_id, 0.0)),
                 exit_mmps=round(1000 * traffic.delivered.read(now)),
                 onward_mmps=round(1000 * traffic.forwarded.read(now)),
-                # Diverted mail, which some exit refuses, says nothing about how long a peer's mail would wait.
+                # Diverted mail, which an exit here refuses, says nothing about how long a peer's mail would wait.
                 waiting_count=self.count_waiting(class_id) if now - traffic.diverted_at > DIVERTED_S else 0,
                 line_ms=round(1000 * ages_s.get(class_id, 0.0)),
             )

@@ -126,9 +126,10 @@ class Credits:
         if has_far_less and all(own.is_on_standby for own in view.exits):
             return False
         traffic = self._backlogs.read_traffic(class_id)
-        exits_keep_up = _keeps_up(traffic.delivered.read(now), peer_load.exit_mmps / 1000)
+        exit_mps = max(traffic.delivered.read(now), _sum_paced_mps(view, now))
+        exits_keep_up = _keeps_up(exit_mps, peer_load.exit_mmps / 1000)
         # Transfers count on both sides, or the exchange itself would make each node seem quicker to the other.
-        return exits_keep_up and _keeps_up(traffic.leaving_mps(now), peer_leaving_mps)
+        return exits_keep_up and _keeps_up(exit_mps + traffic.forwarded.read(now), peer_leaving_mps)
 
     def begin(
         self, link: MeasuredLink, class_id: str, source: Source, count: int, now: float, *, diverted: bool
@@ -195,6 +196,12 @@ class Credits:
         while self._pause_ends and self._pause_ends[0] <= now:
             heapq.heappop(self._pause_ends)
         return len(self._pause_ends) < count_before
+
+
+def _sum_paced_mps(view: ClassView, now: float) -> float:
+    """Return the rate of the working exits whose next turn comes soon. A low rate hardly shows in their deliveries."""
+    paced = (link for link in view.exits if link.is_paced(now) and not link.is_paced(now + BUSY_S))
+    return sum(link.capacity_mps(now) for link in paced if link.usable and not link.hangs.is_ejected)
 
 
 def _keeps_up(own_mps: float, peer_mps: float) -> bool:

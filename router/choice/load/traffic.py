@@ -86,7 +86,7 @@ class Traffic:
     has_narrow_peers: bool = False
     """Whether a peer has reported narrow lines in its credit."""
     diverted_at: float = -math.inf
-    """When a message that some exit refuses has last waited for its turn at the other exits."""
+    """When a message that an exit of this node refuses has last waited for its turn at the other exits."""
     delivered: Rate = field(default_factory=Rate)
     """The rate at which this node's exits accept the mail."""
     forwarded: Rate = field(default_factory=Rate)

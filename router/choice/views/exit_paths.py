@@ -90,6 +90,16 @@ def list_refusing(context: RoutingContext) -> tuple[str, ...]:
     return tuple(sorted(hop.name for hop in hops if hop.kind is HopKind.SMART_HOST))
 
 
+def waits_apart(context: RoutingContext) -> bool:
+    """Return True if other mail need not wait behind a message, because an exit is closed only to such messages.
+
+    That must be an exit of this node, for which peers send mail here. At a node without exits, any exit counts.
+    """
+    closed = {*list_refusing(context), *(hop.name for hop in context.list_closed_to_domain())}
+    own = {link.hop.name for link in context.view.exits}
+    return bool(closed & own if own else closed)
+
+
 def list_route_exits(view: ClassView) -> set[Hop]:
     """Return the exits that the configuration gives some mail, whether or not a path leads to them now."""
     return set(map(Hop.parse, view.destination.exits)).difference(view.list_excluded(gate.POLICY))

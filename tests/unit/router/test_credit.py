@@ -6,7 +6,8 @@ import pytest
 
 from gossip.linkstate import ClassLoad, Load, Snapshot
 from router.choice.load.traffic import Rate
-from router.decision import AttemptOutcome, CandidateVerdict, Credit, OutcomeKind, RouteQuery, Source
+from router.decision import AttemptOutcome, CandidateVerdict, Credit, ExitHop, OutcomeKind, RouteQuery, Source
+from router.policy import RouteRule
 from tests.support.simulation.example_meshes import (
     CLASS,
     host,
@@ -90,6 +91,26 @@ def test_a_relay_with_a_backlog_gets_mail_only_from_one_that_is_far_slower(
     traffic.forwarded = Rate(forwarded_mps, updated_at=5)
     engine.backlogs.set_own(CLASS, count=900)
     assert (peer(2) in send_all(engine, now=5)) is is_used
+
+
+@pytest.mark.parametrize(("per_minute", "hop"), [(30, None), (2, peer(2))])
+def test_mail_waits_for_a_near_turn_at_a_low_rate_instead_of_joining_a_backlog(per_minute, hop) -> None:
+    backlog = ClassLoad(CLASS, 30, oldest_s=0, exit_mmps=300, waiting_count=30)
+    engine = build_sender(hosts=("a",), load=Load(classes=(backlog,)))
+    rules = [RouteRule(CLASS, ("*",), ("a", "b"))]
+    engine.reconfigure(rules, [ExitHop(host("a"), "a", messages_per_minute=per_minute)], now=0)
+    engine.begin(host("a"), CLASS, now=60)
+    assert pick_hop(engine, MAIL, now=60.5) == hop
+
+
+@pytest.mark.parametrize(("refusing", "advertised"), [("a", 0), ("b", 30)])
+def test_refused_mail_counts_as_a_backlog_unless_it_leaves_an_own_exit_unused(refusing, advertised) -> None:
+    engine = build_sender(hosts=("a",))
+    engine.backlogs.set_own(CLASS, count=30)
+    query = RouteQuery(CLASS, refused_by=(host(refusing),))
+    sent = send_all(engine, now=1, query=query)
+    engine.backlogs.set_own(CLASS, count=30 + len(sent))
+    assert engine.load(now=1).classes[0].waiting_count == advertised
 
 
 def test_a_few_messages_wait_for_a_quick_exit_instead_of_making_a_transfer() -> None:
