@@ -82,12 +82,12 @@ def report_stop(done: int, total: int) -> int:
 
 
 def compute_digest(root: Path) -> str:
-    """Return a digest of all that a result depends on: Python, the product in `root`, and the benches."""
+    """Return a digest of all that a result depends on: Python, the product in `root`, and the benches' code."""
     digest = hashlib.sha256(sys.version.encode())
     for base, names in ((root, PACKAGES), (ROOT, BENCH_SOURCES)):
         for path in (path for name in names for path in _list_files(base / name)):
             name = path.relative_to(base).as_posix()
-            if not name.startswith(JUDGING):
+            if not name.startswith(JUDGING) and path.suffix != ".md":
                 digest.update(f"{name}\0{hashlib.sha256(path.read_bytes()).hexdigest()}".encode())
     return digest.hexdigest()[:16]
 
