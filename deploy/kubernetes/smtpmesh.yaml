@@ -1,5 +1,5 @@
 # Rendered from the Helm chart with values.yaml, as docs/deploy.md describes.
-# Sources: cbb5c0aa11ef70eb
+# Sources: eb3077fe7e478e9a
 ---
 # Source: smtpmesh/templates/network.yaml
 apiVersion: networking.k8s.io/v1
@@ -9,7 +9,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: "smtpmesh", app.kubernetes.io/instance: "smtpmesh", app.kubernetes.io/component: relay}
@@ -31,7 +31,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 spec:
   maxUnavailable: 1
   selector:
@@ -45,7 +45,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 ---
 # Source: smtpmesh/templates/configuration.yaml
 apiVersion: v1
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 data:
   node.toml: |
     include = "cluster.toml"
@@ -114,7 +114,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 rules:  # the number of replicas tells a pod that restarts from one that is removed
 - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [smtpmesh], verbs: [get]}
 ---
@@ -126,7 +126,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: smtpmesh}
 subjects: [{kind: ServiceAccount, name: "smtpmesh"}]
 ---
@@ -138,7 +138,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 spec:
   type: ClusterIP
   selector: {app.kubernetes.io/name: "smtpmesh", app.kubernetes.io/instance: "smtpmesh", app.kubernetes.io/component: relay}
@@ -156,7 +156,7 @@ metadata:
     app.kubernetes.io/component: relay
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true  # a relay that starts or drains still needs the others
@@ -174,7 +174,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
 spec:
   serviceName: smtpmesh-peers
   replicas: 3
@@ -188,7 +188,7 @@ spec:
         app.kubernetes.io/component: relay
         app.kubernetes.io/instance: smtpmesh
         app.kubernetes.io/name: smtpmesh
-        app.kubernetes.io/version: 0.14.0
+        app.kubernetes.io/version: 0.15.0
       annotations:
         kubectl.kubernetes.io/default-container: relay
         checksum/config: "cd61b57b5d14716b923a49e33d22eb2f6d114aea74136c73d1ba12b9a61ec27f"
@@ -215,7 +215,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: "smtpmesh", app.kubernetes.io/instance: "smtpmesh", app.kubernetes.io/component: relay}
       initContainers:
       - name: sidecar  # the only container that sees the authority's key
-        image: "smtpmesh:0.14.0"
+        image: "smtpmesh:0.15.0"
         imagePullPolicy: IfNotPresent
         securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true}
         restartPolicy: Always
@@ -240,7 +240,7 @@ spec:
         - {name: tmp, mountPath: /tmp, readOnly: true}
       containers:
       - name: relay
-        image: "smtpmesh:0.14.0"
+        image: "smtpmesh:0.15.0"
         imagePullPolicy: IfNotPresent
         securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true}
         args: [run]
@@ -291,7 +291,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -304,7 +304,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -319,7 +319,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -334,7 +334,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: smtpmesh
     app.kubernetes.io/name: smtpmesh
-    app.kubernetes.io/version: 0.14.0
+    app.kubernetes.io/version: 0.15.0
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -346,7 +346,7 @@ spec:
       labels:
         app.kubernetes.io/instance: smtpmesh
         app.kubernetes.io/name: smtpmesh
-        app.kubernetes.io/version: 0.14.0
+        app.kubernetes.io/version: 0.15.0
       annotations: {}
     spec:
       enableServiceLinks: false  # their variables would begin with SMTPMESH_, as the relay's own do
@@ -362,7 +362,7 @@ spec:
       restartPolicy: OnFailure
       containers:
       - name: authority
-        image: "smtpmesh:0.14.0"
+        image: "smtpmesh:0.15.0"
         imagePullPolicy: IfNotPresent
         securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true}
         args: [pod, authority, smtpmesh-authority]
