@@ -1,10 +1,12 @@
 """A running node or Postfix, and the processor time that its work and its commands cost."""
 
 import contextlib
+import math
 import resource
 import shutil
 import subprocess
 import time
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -75,13 +77,16 @@ class Meter:
         return output
 
     def rest(self, quiet_s: float = LOOK_S) -> None:
-        """Wait until the relay has been idle for some time. Raises RelayError."""
-        idle_s = 0.0
+        """Wait until the relay has been idle on average for some time. Raises RelayError.
+
+        A node searches a long queue for stuck mail every few seconds, so single looks may never all find it idle.
+        """
+        look_count = math.ceil(quiet_s / LOOK_S)
+        spent_s = deque([self.relay.spent_s()], maxlen=look_count + 1)
         for _ in range(LOOKS_MAX):
-            before_s = self.relay.spent_s()
             time.sleep(LOOK_S)
-            idle_s = idle_s + LOOK_S if self.relay.spent_s() - before_s < IDLE_SHARE * LOOK_S else 0.0
-            if idle_s >= quiet_s:
+            spent_s.append(self.relay.spent_s())
+            if len(spent_s) > look_count and spent_s[-1] - spent_s[0] < IDLE_SHARE * look_count * LOOK_S:
                 return
         raise RelayError("the relay does not come to rest")
 
