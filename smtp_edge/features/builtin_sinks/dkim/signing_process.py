@@ -11,7 +11,6 @@ import itertools
 import os
 import pickle
 import socket
-import sys
 from asyncio.subprocess import DEVNULL
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
@@ -23,10 +22,11 @@ from smtp_edge.base.monitoring.error_text import describe_error
 from smtp_edge.base.runtime.batched_calls import CALLS_MAX
 from smtp_edge.base.runtime.loop_batch import Batch
 from smtp_edge.base.runtime.programs import running
+from smtp_edge.base.runtime.python_command import build_python_command
 
 log = structlog.get_logger()
 
-COMMAND = (sys.executable, "-I" if sys.flags.isolated else "-P", "-m", f"{__package__}.signing")
+COMMAND = build_python_command(f"{__package__}.signing")
 START_S = 60.0
 """The time limit for the child's start. No mail waits for that."""
 PATIENCE_S = 0.1
