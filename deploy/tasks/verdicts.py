@@ -5,6 +5,7 @@ The verdicts are kept below `build/verdicts`, which can be deleted.
 
 import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import IO
 
 from deploy.tasks import shell
@@ -19,7 +20,7 @@ type RunPart = Callable[[str, IO[str] | None], int]
 
 def find_commit() -> str | None:
     """Return the commit that is checked out, or None if the checkout differs from it."""
-    is_commit = has_history(ROOT) and not git(ROOT, "status", "--porcelain")
+    is_commit = has_history(Path(ROOT)) and not git(ROOT, "status", "--porcelain")
     return git(ROOT, "rev-parse", "HEAD") if is_commit else None
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from deploy import run
 from deploy.tasks import benches, changes, environment, linters, parts, programs, shell, verdicts
+from deploy.version import git
 from tests.waiting import LIMIT_S
 
 BENCH = Path(shell.ROOT, "tests", "bench")
@@ -98,6 +99,17 @@ def test_a_release_repeats_only_the_parts_that_its_commit_has_not_passed(command
         runs.append(list_parts(commands))
     everything = ["e2e", "release", "alone", "upgrades"]
     assert runs == [everything, ["alone"], ["e2e"], everything]
+
+
+@pytest.mark.slow
+def test_verdicts_belong_to_the_commit_of_an_unchanged_checkout(monkeypatch, tmp_path):
+    monkeypatch.setattr(verdicts, "ROOT", str(tmp_path))
+    assert verdicts.find_commit() is None
+    git(tmp_path, "init")
+    git(tmp_path, "-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "--allow-empty", "-m", "first")
+    assert verdicts.find_commit() == git(tmp_path, "rev-parse", "HEAD")
+    (tmp_path / "new").touch()
+    assert verdicts.find_commit() is None
 
 
 def test_a_checkout_with_changes_keeps_no_verdict(commands, monkeypatch):
